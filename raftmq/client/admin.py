@@ -31,7 +31,7 @@ _OPTION_SYNONYMS = {
     "replication": "replication_factor",
     "compact": "cleanup_policy",
 }
-"""Options of other clients, and of commands, and what they are called here."""
+"""Maps the option names of other clients and of the command line to this client's names."""
 
 
 class NoSettings(TypedDict):

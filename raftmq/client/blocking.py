@@ -81,7 +81,7 @@ def _made(
 
 
 RECORD_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES = 32, 16
-"""What a posted record and each of its headers count for in addition to their bytes."""
+"""The overhead that is counted for each posted record and for each of its headers, in addition to their bytes."""
 
 
 class _PostedRecord(NamedTuple):
@@ -117,7 +117,7 @@ class BlockingProducer(Facade[Producer]):
         self._posts: deque[_PostedRecord] = deque()
         self._lock = threading.Lock()
         self._posted_bytes = 0
-        """What the records in `_posts` count for, and those passed on from there that have no result yet."""
+        """The counted size of the records in `_posts`, and of those passed to the producer that have no result yet."""
         self._pump: asyncio.Task[None] | None = None
         self._deliveries = Deliveries(inner.topic, thread)
 

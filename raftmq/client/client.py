@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 DEFAULT_IN_FLIGHT = 8
 MAX_IN_FLIGHT = 64
-"""The broker remembers this many batches of a producer: of an older one it could not return the offset."""
+"""The broker remembers this many batches per producer, and could not return the offset of an older duplicate."""
 _CLIENT_ID = re.compile(r"[!-~]{0,128}")
 
 

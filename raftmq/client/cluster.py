@@ -31,7 +31,9 @@ from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 RECOVERY_TIMEOUT_MS = 30_000
 POLL_INTERVAL_S = 0.25
 SURVEY_TIMEOUT_MS = 3_000
-"""Timeout of each question to a node. A node that does not answer directly is asked once more, through another node."""
+"""The timeout of each request to a node. A node that does not respond directly is tried once more, through another
+node.
+"""
 
 
 class _SurveyCollector:
@@ -68,7 +70,7 @@ class _SurveyCollector:
             self.channels[answered] = channel
         self.views[answered] = convert.cluster(described)
         if isinstance(listed, BaseException) or listed.header.node_id != answered:
-            self.replicas[answered] = None  # a node that is too old to pass the request on has answered itself
+            self.replicas[answered] = None  # a node that is too old to forward the request responded itself
         else:
             self.replicas[answered] = tuple(map(convert.replica, listed.replicas))
         return ""
@@ -386,7 +388,7 @@ def _group(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:
 
 
 TIMEOUT_MS = 120_000
-"""How long nodes are asked, one after the other, for a part of a log: longer than a node takes to restart."""
+"""How long the nodes are tried in turn for a part of a log. It is longer than a node takes to restart."""
 STATE_TIMEOUT_MS = 86_400_000
 """The timeout for reading one partition's state from one node. It is long because the state of a compacted partition
 includes all of its records.
@@ -394,7 +396,7 @@ includes all of its records.
 PART_TIMEOUT_S = 600.0
 """The timeout for each part of that state."""
 STATE_ATTEMPTS = 3
-"""How often each node is asked for a state that any node can send. A truncation of the log interrupts such a read."""
+"""How often each node is tried for a snapshot that any node can send. Log truncation can interrupt such a read."""
 
 
 class Backups(ClientPart):
@@ -424,7 +426,7 @@ class Backups(ClientPart):
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         """Stream a snapshot of a Raft group's state from one node, in parts, as of log index `min_index` or later.
 
-        The node is asked once. Raises UnknownNode, and NotReady where the node has no replica that has reached
+        The request is not retried. Raises UnknownNode, and NotReady if the node has no replica that has reached
         `min_index`.
 
         If `node_id` is 0, the nodes are asked in turn until one sends the whole state, which is buffered in memory.

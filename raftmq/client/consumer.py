@@ -142,11 +142,13 @@ class Consumer:
         self._records: Iterator[ConsumedRecord] = iter(())
         self._current: PartitionFetcher | None = None
         self._last: ConsumedRecord | None = None
-        """The record that the iteration returned last, of `_current`'s batch; its offset is not noted there yet."""
+        """The record of `_current`'s batch that iteration returned last. The fetcher's position does not include it
+        yet.
+        """
         self._batch_end = 0
         """The offset after the batch of `_current`."""
         self._returned = 0
-        """Records in batches that were taken since other tasks could run."""
+        """The number of records taken since the consumer last yielded to other tasks."""
         self._affinity = LoopAffinity("the consumer")
 
     def position(self, partition: int) -> int:
@@ -224,8 +226,8 @@ class Consumer:
 
     async def __aenter__(self) -> Self:
         if self._partitions is None:
-            # Only fresh metadata shows whether the topic was created again, or has more partitions: this consumer would
-            # take them for new, and read them from their first record on.
+            # Only fresh metadata shows whether the topic was recreated or has more partitions. Without it, this
+            # consumer would later treat those partitions as new, and read them from their first record.
             await self._router.refresh_quietly()
         topic = await self._router.metadata.topic(self.topic)
         try:

@@ -254,7 +254,7 @@ class GroupConsumer:
     def _give(self, owned: Owned, after: int) -> None:
         """Record that the application now processes the records of `owned` below the offset `after`.
 
-        Once a batch is used up, the other partitions come first.
+        Once a batch is used up, the other partitions are served first.
         """
         self._hand, self._after_hand = owned, after
         self._hand_free.clear()
@@ -493,7 +493,7 @@ class GroupConsumer:
             if self._settings.commit == "after":
                 await self._commits.commit({owned.key: owned.settled for owned in leaving if not owned.is_lost})
         except (UnknownMember, StaleMember, NotFound):
-            pass  # the partition belongs to another member already, or was deleted
+            pass  # the partition already belongs to another member, or was deleted
         await self._remove(keys)
         self._membership.confirm()
 
@@ -514,12 +514,13 @@ class GroupConsumer:
             starts = await starting_offsets(self._router, self._settings, known, new, self._ends)
             new = {key: new[key] for key in sorted(starts)}
             if self._settings.commit != "none" and self._membership.member_id == member_id:
-                # The offset at which a group begins is decided once, for all members that read the partition later.
+                # The starting offset is committed now, so that all members that read the partition later use the same
+                # one.
                 raise_first(await self._commits.commit(starts))
                 starts = {key: self._commits.committed.get(key, start) for key, start in starts.items()}
             if not new.items() <= self._wanted.items() or self._membership.member_id != member_id:
                 self._due.set()
-                return  # some or all of the partitions were taken back meanwhile: look again
+                return  # some partitions were revoked in the meantime, so check again
             if not self._membership.is_valid:
                 raise StaleMember("the session may have expired: the partitions may belong to other members by now")
             if self._settings.commit == "none":
@@ -537,11 +538,11 @@ class GroupConsumer:
         try:
             await run_callback(self._settings.on_assigned, list(new))
         except RaftmqError:
-            await self._remove(new)  # after a retriable error they are taken up, and the callback is called, once more
+            await self._remove(new)  # after a retriable error, assign them and run the callback again
             raise
         self._turn += [self._owned[key] for key in new]  # no record of them is returned before this line
         self._changed.set()
-        self._due.set()  # partitions without a leader may be left to take up
+        self._due.set()  # leaderless partitions may still have to be started
 
     def _begin(self, key: Partition, topic_id: int, start: int) -> None:
         """Start reading a partition at `start`, or after the records that this member processed before it lost it.
@@ -597,8 +598,8 @@ class GroupConsumer:
         self._transaction_reads.check()
         if self._transaction_reads.ends:
             await self._commits.commit_in(transaction, self._transaction_reads.ends)
-            # Whoever has read the committed offsets meanwhile, this consumer included, begins before these records.
-            # From now on, the coordinator withholds them until the transaction ends.
+            # Any member that has fetched the committed offsets in the meantime, including this one, starts before these
+            # records. From now on, the coordinator withholds the offsets until the transaction ends.
             self._transaction_reads.check()
 
     def _end_transaction(self, *, is_committed: bool) -> None:

@@ -37,13 +37,13 @@ _WITHOUT_GROUP = {
     "partitions": "a group assigns partitions to its members",
     "until": "a member reads until it is closed",
 }
-"""Options that only a consumer without a group has, with the reason. None as their value is accepted."""
+"""The options that apply only without a group, each with the reason. They are accepted if their value is None."""
 _OPTION_SYNONYMS = {
     "enable_auto_commit": 'commit="manual"',
     "auto_offset_reset": "start",
     "group_instance_id": "instance_id",
 }
-"""Options of Kafka's clients, and what they are called here."""
+"""Maps the option names of Kafka clients to this client's names."""
 TIMEOUT_MS = 30_000
 _HOUR_MS = 3_600_000
 
@@ -384,7 +384,7 @@ class Groups(ClientPart):
             await CoordinatorCalls(self._router, group).call(select, request, timeout_ms=timeout_ms, doubt=doubt)
         except UnknownGroup:
             if not doubt.is_there:
-                raise  # else an earlier attempt, whose answer was lost, has deleted it
+                raise  # otherwise an earlier attempt deleted it, but its response was lost
 
 
 def _described(response: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:

@@ -141,8 +141,8 @@ class Producer:
         receipt = self._append(data, size, timestamp, priority, key, partition)
         self._bytes_since_yield += size
         if self._bytes_since_yield >= self._max_batch_bytes:
-            # While the buffer has room, nothing here suspends: a loop that only calls `enqueue` would keep all other
-            # tasks waiting, also those that send its records.
+            # While the buffer has space, nothing here suspends. A loop that only calls `enqueue` would starve all other
+            # tasks, including those that send its records.
             self._bytes_since_yield = 0
             await asyncio.sleep(0)
         return receipt
@@ -439,7 +439,7 @@ class Producer:
         self._max_batch_bytes = min(most, self._max_record_bytes)
         self._needs_keys = not topic.deletes
         if self._needs_keys:
-            self._sticky = -1  # so that records without a key are looked at
+            self._sticky = -1  # so that records without a key take the slow path
         for _, sender in sorted(self._senders.items()):
             sender.max_batch_bytes = self._max_batch_bytes
 

@@ -117,7 +117,7 @@ class _Publish:
             if not self._answered:
                 raise
         for topic in self._topics.values():
-            # If any attempt was not answered, before or after the answered one, no topic's error can say NOT_APPLIED.
+            # If any attempt got no response, before or after the one that did, no topic's error may say NOT_APPLIED.
             if topic.error is not None and topic.error.outcome is Outcome.NOT_APPLIED:
                 topic.error.outcome = self._attempts.outcome
         return Published(self._request.message_id, tuple(self._topics.values()))
@@ -155,7 +155,7 @@ CORRELATION_ID = "raftmq-correlation-id"
 """The header that matches a reply to its request. Both have the same value."""
 
 _READING = FetchSettings(prefetch_bytes=1024 * 1024, on_trimmed="earliest")
-"""Replies that are removed before they are read are skipped: no request waits for them any more."""
+"""Replies that are removed before they are read are skipped, because no request is waiting for them any more."""
 
 
 class Request(Protocol):
@@ -188,7 +188,7 @@ class Requester:
 
     def __init__(self, reply_to: str, client: PublishingClient) -> None:
         self.reply_to = reply_to
-        # Reads from the present end of the topic on, which is known before the first request is sent.
+        # Read from the current end of the topic, which is determined before the first request is sent.
         self._consumer = Consumer(reply_to, client._router, _READING, partitions=None, start="latest", until=None)
         self._client = client
         self._waiting: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
@@ -339,7 +339,7 @@ class PublishingClient:
         except DeadlineExceeded as error:
             if reason is None or error.outcome is Outcome.APPLIED:
                 raise
-            # The last attempt had no time left: the error of an earlier attempt says more.
+            # The last attempt ran out of time, so the error of an earlier attempt is more useful.
             reason.outcome = attempts.outcome
             raise reason from None
 

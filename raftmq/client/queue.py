@@ -39,7 +39,9 @@ RESERVED_MS = 500
 PAUSED_MS_MIN = 100
 """A worker of a paused group waits at least this long between two calls."""
 ENDING_MS = 2_000
-"""How long a closing worker asks for the messages of its last polls; others come again when their leases run out."""
+"""How long a closing worker tries to recover the messages of its last polls. Any others are redelivered when their
+leases expire.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,7 @@ class QueueWorker:
         self._releases: set[asyncio.Task[None]] = set()
         self._settlers: dict[int, Settler] = {}
         self._unpolled: set[int] = set()
-        """Partitions that have not answered yet whether they have a message now."""
+        """The partitions that have not yet reported whether they have a message ready."""
         self._error: RaftmqError | None = None
         self._is_closing = False
         self._has_warned = False
@@ -117,7 +119,7 @@ class QueueWorker:
         self._leases: Leases
         self._lease_s = 0.0
         self._idle: asyncio.Handle | None = None
-        self._idle_due = 0.0  # uvloop's handle of a call that is due at once does not say when it runs
+        self._idle_due = 0.0  # uvloop's handle has no time if the call is due immediately
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -163,8 +165,8 @@ class QueueWorker:
     def _next(self, most: int) -> list[QueueMessage]:
         """Return the next messages whose leases are certainly valid.
 
-        Other workers may have the rest by now. Those are released, because their lease may still be valid if it was
-        extended for another message, or by the broker's clock.
+        Other workers may already have the remaining messages. Those are released, because their lease may still be
+        valid if it was extended for another message, or by the broker's clock.
         """
         found: list[QueueMessage] = []
         ready, lease, lasts = self._ready, None, False

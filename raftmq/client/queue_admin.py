@@ -22,7 +22,7 @@ from raftmq.v1 import queue_pb2
 
 State = Literal["ready", "leased", "delayed", "parked"]
 RECEIVE_MARGIN_MS = 10_000
-"""How long a node may take besides its wait for messages."""
+"""How much longer than the long poll itself a node may take to respond."""
 
 
 class QueueChanges(TypedDict, total=False):
@@ -110,7 +110,9 @@ class QueueCounts:
     breaker_opened: int = 0
     """How often the circuit breaker has opened."""
     overflowed: int = 0
-    """Messages dropped or parked because the group was deeper than its limit; see `QueueSettings.overflow`."""
+    """The number of messages dropped or parked because the group exceeded its depth limit. See
+    `QueueSettings.overflow`.
+    """
     purged: int = 0
 
     @property
@@ -139,9 +141,9 @@ class PeekedMessage:
     parked_at_ms: int | None
     redrives: int
     routed: bool = False
-    """The message was copied to the dead-letter topic."""
+    """Whether the message was copied to the dead-letter topic."""
     waiting: bool = False
-    """The message is ready, but waits for earlier messages of its key."""
+    """Whether the message is ready, but waits for earlier messages with the same key."""
     topic_id: int = 0
     """The id of the topic that `offset` belongs to, for `Queues.redrive` and `Queues.drop_parked`."""
 
@@ -396,7 +398,7 @@ class Queues(ClientPart):
         """
         options = SettleOptions(SettleKind(verdict), delay_ms, reason, error)
         select, request = settle_request(topic, group, options, tokens, processed_keys)
-        # A token that is settled again in the same way gets the same answer, as does one that is extended.
+        # Retries are safe: settling or extending a token again in the same way gets the same response.
         response = await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(
             _refused(response),

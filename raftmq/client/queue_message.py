@@ -21,10 +21,13 @@ from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFa
 from raftmq.v1 import queue_pb2
 
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
-"""The broker's limits: a worker that assumed a longer lease would work on while another worker has the message."""
+"""The broker's limits on a lease. A worker that assumed a longer lease would keep processing a message that another
+worker has.
+"""
 
 RETURNS_MAX = 10
-"""After this many deliveries without a failure, a cancelled handler counts as one. See `QueueMessage._hand_back`."""
+"""After this many deliveries without a failure, a cancelled handler counts as a failure. See `QueueMessage._hand_back`.
+"""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -131,7 +134,9 @@ class QueueMessage:
         """The number of deliveries that have failed."""
         self._worker = worker
         self._key_run: KeyOrder | None = None
-        """The messages of its key that were leased with it, while it is the one whose turn it is."""
+        """The messages with the same key that were leased with this one. It is set while this is the key's current
+        message.
+        """
         self._requested: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
         """The settlement that the application has called but not yet awaited."""
         self._settle_error: RaftmqError | None = None
@@ -236,7 +241,7 @@ class QueueMessage:
         check_loop("the message", self.delivery.lease.loop)
         began, before = asyncio.get_running_loop().time(), self.delivery.lease
         alone = alone or before.is_fixed
-        if alone:  # before the call: it may shorten the lease, and fail all the same
+        if alone:  # set first, since a failed call may still shorten the lease
             surely_ms = min(before.left_ms, LEASE_MS_MIN if lease_ms is None else lease_ms)
             self.delivery.lease = Lease(surely_ms, began, is_fixed=True)
         try:
@@ -360,7 +365,7 @@ class QueueMessage:
         A settlement that was called but never awaited runs now.
         """
         if self._requested is not None:
-            await asyncio.sleep(0)  # the program may have made a task of it, which begins now
+            await asyncio.sleep(0)  # the application may have wrapped it in a task, which starts now
         if self._requested is not None and not self.is_settled:
             with contextlib.suppress(RaftmqError):  # `_settle_error` has it
                 await self._requested(self)
@@ -370,8 +375,9 @@ class QueueMessage:
         """Return the message to the queue because processing raised `error`, unless it is already settled.
 
         Returns False if it has failed too often; see `retry`. Processing also counts as failed if something that it
-        awaited was cancelled. It does not if the handler itself was cancelled or the application is exiting, unless
-        that has often happened to this message: it may be what ends the application, or always take too long.
+        awaited was cancelled. It does not count as failed if the handler itself was cancelled or the application is
+        exiting, unless that has often happened to this message, which may be crashing the application or always take
+        too long.
         """
         await self._find_settle_error()
         if error is self._settle_error and isinstance(error, Unavailable):

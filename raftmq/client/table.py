@@ -74,8 +74,9 @@ class Table(Mapping[K, V]):
         self._read_value: Callable[[bytes], V] = _reader(value, "value")
         self._reader = _Reader(topic, router, settings)
         self._records: dict[K, tuple[Any, ...]] = {}
-        """The fields of a `ConsumedRecord` for each key. Python's garbage collector looks at a named tuple again and
-        again, and only once at a plain one."""
+        """The fields of a `ConsumedRecord` for each key, as a plain tuple. Python's garbage collector scans a plain
+        tuple only once, but a named tuple repeatedly.
+        """
         self._tombstones: dict[K, ConsumedRecord] = {}
         """Recently read tombstones. An older value of the key may still arrive from a partition that is read later."""
         self._forgetting: asyncio.Task[None] | None = None

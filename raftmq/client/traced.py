@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 Receipt = TypeVar("Receipt", RecordReceipt, BatchReceipt)
 
 FIELD_BYTES = 16
-"""What the encoding adds at most to a header."""
+"""The maximum encoding overhead of a header, in bytes."""
 
 
 def _tracing() -> Tracing:

@@ -233,8 +233,9 @@ class ProducerDescription:
     producer_id: int
     producer_epoch: int
     first_sequence: int
-    """If a batch with this sequence or a later one is sent again, the partition answers with its offset. Of earlier
-    batches it only knows that they were accepted."""
+    """A retry of a batch with this sequence number or a later one gets its original offset. For earlier batches, the
+    partition knows only that they were accepted.
+    """
     last_sequence: int
     last_offset: int
     """Offset of the producer's last record."""

@@ -24,7 +24,7 @@ _METHODS = ("__init__", "__repr__", "__eq__", "__hash__")
 def frozen(cls: type[T]) -> type[T]:
     """Make `cls` a slotted dataclass whose instances are compared and hashed by their fields."""
     body = dict(cls.__dict__)
-    cls.__doc__ = cls.__doc__ or cls.__name__  # or dataclass would work out a signature, of methods that are not there
+    cls.__doc__ = cls.__doc__ or cls.__name__  # otherwise dataclass inspects methods that do not exist yet
     made = dataclass(slots=True, init=False, repr=False, eq=False)(cls)
     missing = [name for name in _METHODS if name not in body]
 
@@ -32,7 +32,7 @@ def frozen(cls: type[T]) -> type[T]:
         with _lock:
             if not missing:
                 return  # another thread has done it
-            # `made` is a copy with slots. The original is of no use any more, but to have the methods generated for it.
+            # `made` is a copy with slots. The original class is needed only to generate the methods.
             for name in made.__dataclass_fields__:  # type: ignore[attr-defined]
                 if name in body:
                     setattr(cls, name, body[name])

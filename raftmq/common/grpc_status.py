@@ -1,6 +1,6 @@
 """Converts a `RaftmqError` to a gRPC status with trailers, and back. Nodes and clients both use it.
 
-A status of raftmq's own always carries::
+Every gRPC status that raftmq itself sends has these trailers::
 
     grpc-status-details-bin   google.rpc.Status with ErrorInfo{reason, domain "raftmq", metadata}, ErrorDetail, and
                               RetryInfo where a time to wait is known, QuotaFailure with QUOTA_EXCEEDED
@@ -11,7 +11,7 @@ A status of raftmq's own always carries::
     raftmq-retry-after-ms     how long to wait before that; absent where no time is known
     raftmq-metadata-NAME      a pair of the metadata, such as next_offset, where it is short printable ASCII
 
-The plain trailers are for languages where google.rpc.Status is not at hand.
+The plain trailers are for languages that have no convenient support for google.rpc.Status.
 
 A status without ``raftmq-reason`` comes from the transport: its error is chosen by the code alone and its outcome is
 UNKNOWN. Nothing here imports grpc, so that codes are plain names ("UNAVAILABLE").
@@ -66,15 +66,16 @@ MAX_METADATA_VALUE_BYTES = 256
 
 _PLAIN_NAME = re.compile(r"[a-z0-9_]{1,32}")
 _PLAIN_VALUE = re.compile(r"[!-~]([ -~]{0,62}[!-~])?")
-"""A pair of metadata gets a trailer of its own if its name and value match these patterns. The trailer is whole or
-absent, because half a number is another number. A pair that is this short takes less room in the trailer and the
-details together than a long pair takes in the details alone."""
+"""A metadata entry gets its own trailer if its name and value match these patterns. The trailer is never truncated,
+because a truncated number would be a different number. An entry this short takes less space in the trailer and the
+details together than a long one takes in the details alone.
+"""
 
 _OUTCOME_TO_WIRE = {outcome: types_pb2.Outcome.Value(f"OUTCOME_{outcome.name}") for outcome in Outcome}
 _OUTCOME_FROM_WIRE = {number: outcome for outcome, number in _OUTCOME_TO_WIRE.items()}
 
-# What a status without raftmq's trailers means. INTERNAL, UNKNOWN and CANCELLED then come from the transport (a reset
-# stream, a crashed handler), not from raftmq, which always sends its trailers: a retry may help.
+# The errors for a status without raftmq's trailers. raftmq always sends its trailers, so INTERNAL, UNKNOWN and
+# CANCELLED then come from the transport (a reset stream or a crashed handler), and a retry may help.
 _BY_CODE: dict[str, type[RaftmqError]] = {
     "INVALID_ARGUMENT": InvalidArgument,
     "NOT_FOUND": NotFound,
@@ -107,7 +108,7 @@ class WireStatus:
 
 def encode(error: RaftmqError) -> WireStatus:
     """Return the status that describes `error`. Texts that are too long are cut."""
-    message = _cut(str(error), MAX_MESSAGE_BYTES)  # with the field: most clients show their users nothing else
+    message = _cut(str(error), MAX_MESSAGE_BYTES)  # includes the field, since most clients show only this text
     trailers: list[Trailer] = [
         (REASON_TRAILER, error.reason),
         (OUTCOME_TRAILER, error.outcome.value),

@@ -1,8 +1,8 @@
 """Defines a distinct integer type for each kind of id, log position and time that raftmq uses.
 
-Two spaces are easy to mix up and must never be: a *log index* is the position of an entry in a group's Raft
-log (from 1; a leader's no-op takes one), an *offset* is the position of a record in a partition (from 0; only
-records take one). The type checker keeps them apart.
+Two kinds of position must never be confused. A *log index* is the position of an entry in a group's Raft log. It starts
+at 1, and a leader's no-op entry has one. An *offset* is the position of a record in a partition. It starts at 0, and
+only records have one. The type checker keeps them apart.
 """
 
 from typing import NamedTuple, NewType
@@ -11,7 +11,7 @@ NodeId = NewType("NodeId", int)
 """Operator-chosen number of a node in ``cluster.yml``: 1 to 2**31 - 1."""
 
 StoreId = NewType("StoreId", int)
-"""Random 63-bit number made with a data directory. A node with an empty or swapped disk has another one."""
+"""A random 63-bit number that identifies a data directory. A node with an empty or replaced disk has a new one."""
 
 BootCount = NewType("BootCount", int)
 """How often a node has started on its data directory, from 1."""
@@ -20,7 +20,7 @@ GroupId = NewType("GroupId", int)
 """A Raft group: 0 is the controller, partitions count from 1. Never reused."""
 
 Generation = NewType("Generation", int)
-"""Local number of one replica's storage: new whenever a replica is created, re-added or installed."""
+"""The node-local number of a replica's storage. It changes whenever the replica is created, re-added or installed."""
 
 Term = NewType("Term", int)
 """Raft term; clients know the same number as ``leader_epoch``."""
@@ -41,7 +41,7 @@ QueueId = NewType("QueueId", int)
 """A queue group, from 1. Never reused."""
 
 LeaseId = NewType("LeaseId", int)
-"""One grant of a queue group in one partition, from 1 and growing: a later one is newer. Never reused."""
+"""The id of a lease within one queue group and partition. Ids start at 1, increase, and are never reused."""
 
 Tick = NewType("Tick", int)
 """Monotonic milliseconds that the caller passes in. The deterministic core knows no other time."""
@@ -51,14 +51,14 @@ WallMs = NewType("WallMs", int)
 
 CONTROLLER_GROUP = GroupId(0)
 CONTROLLER_TOPIC = "(controller)"
-"""Stands for the controller's group where a topic is named; no topic can have this name."""
+"""The placeholder topic name for the controller's group. No real topic can have this name."""
 
 
 class ReplicaId(NamedTuple):
     """Identifies a Raft voter or learner by its node and by the disk that the node had when it joined the group.
 
-    Memberships hold these pairs, so that a node that comes back with another disk is another replica and its votes
-    count for nothing until it is admitted again.
+    Raft configurations hold these pairs. A node that returns with another disk is therefore a different replica, and
+    its votes do not count until it is added again.
     """
 
     node: NodeId

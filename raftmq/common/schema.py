@@ -73,13 +73,13 @@ class Setting:
     """The lowest cluster version in which a leader may write a value other than the default to the log."""
     alterable: bool = True
     zero_is_default: bool = False
-    """0 stands for `default` or, if `default` is 0 as well, for the cluster's default."""
+    """Whether 0 stands for `default` or, if `default` is also 0, for the cluster's default."""
     api: str = ""
-    """The path of the field in messages of the API, such as `depth.max_age`. Empty: `name` without ``_ms``."""
+    """The field's path in API messages, such as `depth.max_age`. If it is empty, `name` without ``_ms`` is used."""
     log: str = ""
-    """The path of the field in events of the log. Empty: `name`."""
+    """The field's path in events of the controller's log. If it is empty, `name` is used."""
     negated: bool = False
-    """The field in the API has the opposite meaning: True there is False here."""
+    """Whether the field in the API has the opposite meaning of this setting."""
 
     @property
     def path(self) -> str:
@@ -297,8 +297,8 @@ class Schema(Generic[SettingsT]):
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the settings to include in responses and log events. It omits durations whose value and default are
-        both 0, and any nested message (such as `depth`) in which every setting has its default.
+        """Return the settings to include in responses and metadata events. It omits durations whose value and default
+        are both 0, and any nested message (such as `depth`) in which every setting has its default.
         """
         values = {option.name: getattr(settings, option.name) for option in self}
         written = {"", *(_parent(option.log) for option in self if values[option.name] != option.default)}

@@ -51,7 +51,7 @@ class CertificateDirectory:
     def issue(self, authority: Authority, *, days: int, replace: bool) -> list[Path]:
         """Write certificates for the nodes and for the administrator, and return the files that were written.
 
-        Certificates that exist already stay, unless `replace` is set.
+        Existing certificates are kept unless `replace` is set.
         """
         written, cluster = [], self.config.cluster
         for node in map(self.config.node, (entry.id for entry in self.config.nodes)):
@@ -105,8 +105,8 @@ def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
 def write(file: Path, text: bytes, *, secret: bool = False) -> None:
     """Write a file atomically. If `secret` is set, other users can never read it.
 
-    One that is replaced keeps its owner, group and mode: its node may run as another user. Raises PermissionError if
-    only root can give it back to its owner.
+    A file that is replaced keeps its owner, group and mode, because its node may run as another user. Raises
+    PermissionError if restoring the owner would require root.
     """
     file.parent.mkdir(parents=True, exist_ok=True)
     draft = file.with_name(f"{file.name}.new")

@@ -26,9 +26,9 @@ class Severity(Enum):
 class Finding:
     severity: Severity
     line: int | None
-    """The line number, from 1. None: the finding is about the whole file."""
+    """The line number, starting at 1, or None if the finding is about the whole file."""
     key: str
-    """The key's path, such as ``nodes[0].host``. Empty: the finding is about no key."""
+    """The key's path, such as ``nodes[0].host``. It is empty if the finding is not about a key."""
     text: str
 
 

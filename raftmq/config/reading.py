@@ -75,7 +75,7 @@ def parse(text: str, *, source: str = "cluster.yml", base: Path | None = None) -
 def parse_yaml(text: str) -> object:
     """Parse YAML strictly. Raises ValueError, whose text begins with the line and column if they are known."""
     try:
-        # A SafeLoader: the rule against yaml.load is about loaders that build any object.
+        # This is a SafeLoader. The lint rule against yaml.load is about loaders that can build arbitrary objects.
         return yaml.load(text, Loader=_StrictLoader)  # noqa: S506
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
@@ -125,7 +125,8 @@ class _StrictLoader(yaml.SafeLoader):
 
     DEPTH_MAX = 20
     MERGED_MAX = 1_000
-    """The most keys of a mapping, those of merged mappings included: nested merges could create any number of keys."""
+    """The maximum number of keys in a mapping, including merged ones. Nested merges could otherwise create any number.
+    """
     _depth = 0
 
     def __init__(self, stream: str) -> None:

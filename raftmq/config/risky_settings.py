@@ -1,7 +1,7 @@
 """Warns of settings in cluster.yml that are valid but rarely intended.
 
 Each warning is a line that begins with the key's path in the file, and names the consequence. Clusters on loopback are
-for trying raftmq: there, a single disk, a single machine and no protection cause no warnings.
+meant for trying raftmq, so they get no warnings about a single disk, a single machine or missing security.
 """
 
 from __future__ import annotations

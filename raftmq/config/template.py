@@ -34,7 +34,7 @@ class Layout:
     data: str = "data"
     """The data directory of a node that is alone on its host. Nodes that share a host have subdirectories of it."""
     tls: bool = False
-    """The nodes use the certificates that ``raftmq certs create`` makes."""
+    """Whether the nodes use TLS, with the certificates that ``raftmq certs create`` issues."""
 
     @property
     def is_local(self) -> bool:

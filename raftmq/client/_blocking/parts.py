@@ -358,7 +358,7 @@ class BlockingMessage:
         return repr(self._inner)
 
     def __enter__(self) -> Self:
-        self._processing = processing(self._inner)  # in this thread, where the program works
+        self._processing = processing(self._inner)  # trace in this thread, where the application runs
         self._processing.__enter__()
         return self
 

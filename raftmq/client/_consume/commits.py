@@ -72,7 +72,7 @@ class Owned:
     is_lost: bool = False
     """If set, another member may already be reading the partition, and this member's commits are rejected."""
     is_revoked: bool = False
-    """``on_revoked`` was called for the partition."""
+    """Whether ``on_revoked`` has been called for the partition."""
     batch: ConsumedBatch | None = None
     pending: deque[ConsumedRecord] = field(default_factory=deque)
     """The records of `batch` that have not been returned to the application yet."""
@@ -200,7 +200,7 @@ async def _bounds(
 
 async def ends_of(router: Router, settings: GroupSettings, topics: Iterable[str]) -> Ends:
     """Return the current high watermarks of the partitions of `topics`. Raises UnknownTopic."""
-    await router.refresh_quietly()  # an unknown partition would be taken for a partition that is created later
+    await router.refresh_quietly()  # otherwise an unknown partition would be mistaken for one that is created later
     ends: dict[int, dict[int, int | None]] = {}
     for name in topics:
         topic = await router.metadata.topic(name)
@@ -346,7 +346,8 @@ class Commits:
         rejects those that go backwards.
         """
         beside, topic_ids = _of_each(metadata, offsets), {key: self._topic_ids.get(key, 0) for key in offsets}
-        # Read before the wait for the lock: after it this consumer may be a new member, which never read `offsets`.
+        # Read these before waiting for the lock. Afterwards, this consumer may be a new member that never read
+        # `offsets`.
         member_id, member_epoch = self._membership.member_id, self._membership.epoch
         async with self._one:
             wanted = dict(offsets)
@@ -475,7 +476,7 @@ async def commit_for_readers(
         moving = {key for key, error in refused.items() if isinstance(error, StaleMember | UnknownMember)}
         if not moving or loop.time() + MOVING_S > deadline:
             return refused
-        await asyncio.sleep(MOVING_S)  # the partitions are on their way to other members
+        await asyncio.sleep(MOVING_S)  # the partitions are moving to other members
 
 
 async def _commit_as_readers(

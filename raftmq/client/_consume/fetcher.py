@@ -43,7 +43,7 @@ silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
 
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024
-"""Bytes requested in the first fetch, and at least over a slow connection; ``max_bytes``, if that is less."""
+"""The number of bytes requested in the first fetch, and the minimum on a slow connection. ``max_bytes`` caps it."""
 SOON_S = 1.0
 """If an answer takes longer, the next fetch requests fewer bytes."""
 
@@ -85,10 +85,10 @@ class FetchedBatch:
     """
 
     records: Iterator[ConsumedRecord]
-    """Consecutive records, at least one. Can be iterated over once."""
+    """One or more consecutive records. The iterator can be used only once."""
     count: int
     size: int
-    """Bytes that the stored batch has."""
+    """The size of the stored batch in bytes."""
     next_offset: int
     """This field and the next mean the same as in `ConsumedBatch`."""
     high_watermark: int
@@ -134,14 +134,14 @@ class PartitionFetcher:
         self._ready: deque[FetchedBatch] = deque()
         self._ready_bytes = 0
         self._heard_at = 0.0
-        """When the partition last answered, or was first asked, by the event loop's clock."""
+        """When the partition last responded, or else when it was first fetched from, on the event loop's clock."""
         self._has_capacity = asyncio.Event()
         self._fetch_bytes = min(settings.max_bytes, FIRST_BYTES)
-        """Bytes requested in the next fetch: as many as arrive quickly."""
+        """The number of bytes to request in the next fetch, which adapts to the connection's speed."""
         self._took_s = 0.0
         """How long the last fetch took."""
         self._is_idle = False
-        """The last answer had nothing new."""
+        """Whether the last response had no new records."""
         self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
 

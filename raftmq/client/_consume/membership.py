@@ -116,9 +116,9 @@ LEAVE_TIMEOUT_MS = 5_000
 LATE_S = 0.2
 """An event loop that wakes up later than this was blocked."""
 CATCH_UP_S = 0.1
-"""How long the iteration waits at most until an overdue heartbeat is sent."""
+"""The longest time that iteration waits for an overdue heartbeat to be sent."""
 SENDING_S = 0.005
-"""Time to send a call: the event loop needs several passes for it."""
+"""The time that it takes to send a request, which needs several event loop iterations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Membership:
         self._ended = 0.0
         """When the last heartbeat ended and the next was due, or 0 if none has ended yet."""
         self._has_overslept = False
-        """This member lost its last session because the event loop was blocked."""
+        """Whether this member lost its last session because the event loop was blocked."""
         self._task: asyncio.Task[None] | None = None
 
     # -- for the owner ---------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ class Membership:
         of any other request would be unsafe: with an instance id, it would evict the member that has taken the id over.
         """
         if member_id != self.member_id or self.epoch == 0:
-            return  # the call was made under a former id, or this consumer is joining anyway
+            return  # the request used an earlier member id, or this consumer is already rejoining
         self._forget()
         self._changed.set()
 
@@ -239,8 +239,8 @@ class Membership:
         self._end()
 
     async def leave(self) -> None:
-        """Leave the group after reading has stopped. Other members get the partitions immediately, or else when the
-        session expires.
+        """Leave the group after reading has stopped. Other members get the partitions immediately or, if the request
+        fails, when the session expires.
         """
         if not self.epoch and not self._may_have_joined:
             return
@@ -360,7 +360,7 @@ class Membership:
     def _on_response(self, response: groups_pb2.HeartbeatResponse, began: float) -> None:
         self._valid_until = began + self._settings.session_timeout_ms / 1000
         if asyncio.get_running_loop().time() >= self._valid_until:
-            # The answer took a whole session: the partitions may have been assigned to other members since.
+            # The response took longer than the session timeout, so the partitions may have been reassigned since.
             if self.epoch:
                 self._check_expiry()
             else:

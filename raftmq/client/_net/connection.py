@@ -56,20 +56,21 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     # By default gRPC's reconnect back-off grows to two minutes: a restarted node would be found far too late.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Despite its name this is also the time that an attempt to connect gets.
+    # Despite its name, this option is also the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),
     # A node may restart with another IP address under the same host name, as a pod does. The name is resolved again
     # after this time; by default gRPC would dial the old address for half a minute.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    # A cut cable causes no error. Only pings leave unacknowledged packets, which the kernel waits for as long as the
-    # second option says. The third limits the wait for a ping's reply, which queues behind all other data on the
-    # connection. link.py detects a silent node sooner.
+    # A cut cable causes no error. On an idle connection, only pings leave packets unacknowledged, and the second option
+    # limits how long the kernel waits for those. The third limits the wait for a ping's reply, which queues behind all
+    # other data on the connection. link.py detects a silent node sooner.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.ping_timeout_ms", 60_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    # gRPC does not know outcomes, and its hidden retries could not be counted. The client's retries are in retry.py.
+    # gRPC's own retries do not know whether a request was applied, and could not be counted. The client retries in
+    # retry.py instead.
     ("grpc.enable_retries", 0),
     # Nodes are dialled at the addresses that they advertise, never through a web proxy set in the environment.
     ("grpc.enable_http_proxy", 0),
@@ -114,7 +115,7 @@ class Load(NamedTuple):
     """The expected sizes of a request and its response, which extend the timeout on slow connections."""
 
     sent: int = 0
-    """Bytes of the request."""
+    """The size of the request in bytes."""
     received: int = 0
     """The maximum size of the response in bytes."""
     limit_ms: int | None = None
@@ -240,8 +241,8 @@ class NodeChannel:
         credentials = self._credentials
         if credentials is not None:
             await asyncio.to_thread(credentials.refresh)
-            # gRPC would keep using the certificate with which the channel was made. The new files may have been read
-            # before, when another node refused the old one.
+            # gRPC would keep using the certificate with which the channel was created. The new files may already have
+            # been read, when another node rejected the old certificate.
             if link.shown != credentials.pems and link in self._links:
                 self._replace(link)
         if self._was_connected and credentials is None:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 R = TypeVar("R")
 
 _WITHOUT_LOOP = ("no running event loop", "There is no current event loop")
-"""How the errors begin that asyncio raises on a thread without an event loop."""
+"""The prefixes of the error messages that asyncio raises on a thread without an event loop."""
 
 
 def is_async(function: Callable[..., object]) -> bool:

@@ -84,7 +84,7 @@ RECONNECT = "grpc.min_reconnect_backoff_ms"
 
 Options = tuple[tuple[str, int], ...]
 Dial = Callable[[Options], grpc.aio.Channel]
-"""Makes a channel to the node."""
+"""A function that opens a channel to the node."""
 
 
 class Method:
@@ -218,7 +218,7 @@ async def is_responsive(dial: Dial, options: Options, limit_s: float) -> bool:
 
     A refused connection counts as an answer, because the connections to a node that has exited close on their own.
     """
-    # An attempt to connect must not be given up before `limit_s`: that would look like a refused connection.
+    # A connection attempt must not time out before `limit_s`, because that would look like a refused connection.
     probe_options = (*(option for option in options if option[0] != RECONNECT), (RECONNECT, 60_000))
     async with dial(probe_options) as channel:
         try:

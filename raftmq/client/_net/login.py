@@ -175,7 +175,7 @@ class PasswordLogin:
                     continue
                 refused = password
                 signed_in = await _login(partial(by_password, self._user, password), channel)
-            except (Unauthenticated, InvalidArgument) as error:  # InvalidArgument: there is no such file for a moment
+            except (Unauthenticated, InvalidArgument) as error:  # InvalidArgument: the file is briefly missing
                 if not self._may_change:
                     raise
                 problem = error
@@ -260,7 +260,8 @@ def session_of(
             raise InvalidArgument("is required with a user", field="password")
         return Session(client_id, PasswordLogin(user, password))
     if credentials is not None and credentials.pems.key:
-        # Nodes usually see the certificate in the TLS handshake. One that does not ask for it there refuses the client.
+        # Nodes usually get the certificate in the TLS handshake. A node that does not request it there rejects the
+        # client, which then has to log in.
         return Session(client_id, partial(_by_certificate, credentials), signs_in_first=False)
     return Session(client_id)
 

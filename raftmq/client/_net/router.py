@@ -70,7 +70,7 @@ def elapsed_ms() -> float:
 REQUEST_TIMEOUT_MS = 3_000
 REFRESH_EVERY_S = 0.1
 QUICK_TIMEOUT_MS = 700
-"""A node that takes longer may be frozen: it is asked again only after all other nodes."""
+"""A node that takes longer than this may be frozen, so it is tried again only after all other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ class MetadataCache:
         self._pool = pool
         self._bootstrap = tuple(bootstrap)
         self.watchers: set[Callable[[], None]] = set()
-        """Called, in no order, after topics have changed in the image."""
+        """The callbacks to run, in no particular order, after the cached topics have changed."""
         self._refreshed = SingleFlight("raftmq-metadata", self._refresh)
         self._refreshed_at = 0.0
         """When `refresh_soon` last started a refresh, by the event loop's clock."""
@@ -295,7 +295,7 @@ class HasHeader(Protocol):
 
 
 SHARES = 3
-"""A retriable request gives each silent node this fraction of its timeout: one third."""
+"""A retriable request waits for each unresponsive node for at most 1 / SHARES of its timeout."""
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply", bound=HasHeader)
@@ -310,7 +310,7 @@ class Router:
         self.metadata = metadata
         self.policy = policy
         self.sentries: set[tuple[str, int | None]] = set()
-        """(topic, node) where a fetch waits that is answered within seconds: see ``PartitionFetcher``."""
+        """The (topic, node) pairs that have a short long poll in flight as a sign of life. See ``PartitionFetcher``."""
 
     async def to_partition(
         self,
@@ -360,7 +360,8 @@ class Router:
         try:
             reply = await response
         except RaftmqError as error:
-            # A node that does not know a producer may lead another topic of the same name, or lead no more.
+            # A node that does not know the producer may lead another topic of the same name, or may no longer be the
+            # leader.
             is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
             if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
                 await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
@@ -401,7 +402,8 @@ class Router:
         try:
             return await self.policy.call(attempt, judge, timeout_ms=timeout_ms)
         except Unavailable as error:
-            # With most nodes dead, the last node asked is probably dead, too. A missing quorum is the better reason.
+            # If most nodes are down, the last one tried is probably down too. A missing quorum is the more useful
+            # error.
             if said is None or type(error) is not Unavailable or error.outcome is not Outcome.NOT_APPLIED:
                 raise
             raise said from None

@@ -34,7 +34,7 @@ class ProducerSettings:
     idempotent: bool
     compression: Compression
     stream: bool = False
-    """Batches are sent on ProduceStream, not in a call each."""
+    """Whether batches are sent on a ProduceStream instead of in one call each."""
     in_transaction: bool = False
     """Whether records belong to a transaction, which must not commit if any of them fails."""
 
@@ -55,7 +55,7 @@ class EncodedRecords:
 
     data: bytes
     size: int
-    """Bytes that the records count for in buffers and batches; at least their real size."""
+    """The size that the records count as in buffers and batches, which is at least their real size in bytes."""
     count: int = 1
     first_timestamp_ms: int = 0
     last_timestamp_ms: int = 0
@@ -178,9 +178,7 @@ class ProducerBatch:
         header.first_sequence = sequence
 
     def unnumber(self) -> None:
-        """Remove the batch's sequence number. If the batch was already applied, sending it again then stores a
-        duplicate.
-        """
+        """Remove the batch's sequence number. The batch must not have been applied, or it could be stored twice."""
         assert self.outcome is Outcome.NOT_APPLIED
         self.sequence = None
 
@@ -261,8 +259,11 @@ class BufferBudget:
         self.used = 0
         self._line: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._waking = 0
-        """Callers that got their bytes and have not run since. Nobody may overtake them, or the order would be lost."""
-        # Invariant: used <= limit; the first in line does not fit, or a caller is waking, which calls `_admit` again.
+        """The number of callers that were granted buffer space and have not resumed yet. No other caller may overtake
+        them, or records would be reordered.
+        """
+        # Invariant: used <= limit, and either the first waiting caller does not fit, or a caller is resuming and will
+        # call `_admit` again.
 
     def try_take(self, size: int) -> bool:
         """Reserve `size` bytes if they are free and no caller is waiting. Raises MessageTooLarge if `size` exceeds the

@@ -16,7 +16,7 @@ from raftmq.errors import RaftmqError
 _log = logging.getLogger("raftmq.producer")
 
 LOG_EVERY_S = 1.0
-"""Thousands of records may fail at once: they share a line in the log."""
+"""The interval between error logs. Thousands of records may fail at once, so they share one log line."""
 
 DeliveryCallback = Callable[[RecordReceipt | RaftmqError], object]
 """Called once per record, on the client's thread. It must be fast, and must not make blocking calls to the client. It

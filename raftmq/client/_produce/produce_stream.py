@@ -97,7 +97,7 @@ class _PendingRequest:
             self.future.set_exception(with_outcome(error, outcome))
 
     def expire(self) -> None:
-        # A request that never left is no sign of a slow node: other nodes need not be tried first.
+        # A request that was never sent does not show that the node is slow, so the node need not be avoided.
         metadata = {"grpc_code": LATE} if self.is_sent else {}
         self.fail(DeadlineExceeded("timed out waiting for a result", metadata=metadata))
 
@@ -112,7 +112,8 @@ class _Window:
     def fits(self, waiting: _PendingRequest) -> bool:
         """Return whether the request can be sent now without exceeding the in-flight limits.
 
-        Any request may if nothing is in flight. While the window has capacity, each partition may have one in flight.
+        Any request may be sent if nothing is in flight. While the window has capacity, each partition may have one in
+        flight.
         """
         if not self._count:
             return True
@@ -144,7 +145,7 @@ class _Session:
         self._translate = translate
         self._numbers = count(1)
         self._queues: dict[Partition, deque[_PendingRequest]] = {}
-        """Requests that have not left, by partition. No queue is empty, and the first partition is the next in turn."""
+        """The unsent requests by partition. No queue is empty, and the first partition is served next."""
         self._window = _Window()
         self._wake = asyncio.Event()
         self._why: RaftmqError = Unavailable("the stream was closed")
@@ -227,7 +228,7 @@ class _Session:
     async def _write(self, call: Call) -> None:
         while True:
             while (waiting := self._next()) is not None:
-                if not waiting.future.done():  # else the request has failed with NOT_APPLIED, and must not leave
+                if not waiting.future.done():  # otherwise it has failed as NOT_APPLIED and must not be sent
                     waiting.is_sent = True
                     self._window.note(waiting, 1)
                     await call.write(waiting.message)

@@ -19,7 +19,7 @@ from raftmq.v1 import types_pb2
 
 DELAY_MAX_MS = 100 * 366 * 24 * 3_600_000
 RECORD_BYTES = 16
-"""What a record counts for in addition to its encoded bytes: it takes memory, however short it is."""
+"""The memory overhead that is counted for each record, in addition to its encoded size."""
 
 
 def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:

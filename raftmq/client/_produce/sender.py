@@ -85,8 +85,8 @@ class ProducerIdManager:
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return the newest producer id and epoch, after requesting a new epoch if the newest is `stale`.
 
-        All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
-        attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
+        All partitions wait for the same request, each for its own `timeout_ms`, and then get the error of the last
+        attempt. An attempt whose response was lost wastes an id or an epoch, but does no other harm.
         """
         if self._newest is not None and self._newest != stale:
             return self._newest
@@ -127,7 +127,7 @@ class ProducerIdManager:
 LOAD_BYTES = 8 * 1024
 """Smaller batches get no additional time for a slow connection."""
 SLOW_S = 2.0
-"""An acknowledgement that takes longer is slow."""
+"""An acknowledgement that takes longer than this many seconds counts as slow."""
 
 
 class PartitionSender:
@@ -165,7 +165,8 @@ class PartitionSender:
         self._refused = False
         """Whether the stream phase must end, so that no more batches may be launched."""
         self._is_sealing = False
-        """Whether a flight has been started that will seal the open batch. Other batches must not overtake it."""
+        """Whether a task has been started that will close and send the open batch. Other batches must not overtake it.
+        """
         self._linger: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self._fatal: RaftmqError | None = None
@@ -272,7 +273,7 @@ class PartitionSender:
         """Restart the sequence numbers at 0 under a new producer id or epoch. All batches must have finished."""
         assert not self.unfinished()
         self._outgrown, self._identity = self._identity, None
-        self._refused = True  # the first batch travels alone
+        self._refused = True  # the first batch is sent alone
 
     async def _run(self) -> None:
         while True:
@@ -300,7 +301,7 @@ class PartitionSender:
         # The batch stays in the queue: if the sender is stopped meanwhile, the batch fails with the others.
         batch = self._sealed[0]
         if isinstance(batch.last_error, OverflowDropped):
-            # The topic's overflow policy dropped the batch while it was in the window. Another try would evade it.
+            # The topic's overflow policy dropped the batch while it was in flight. A retry would bypass that policy.
             self._give_up(batch, batch.last_error)
             return False
 
@@ -357,13 +358,13 @@ class PartitionSender:
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
         """Handle the permanent failure of the first batch, and decide what happens to the batches after it."""
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
-            # Acknowledged records are missing, or another producer has taken over: nothing can follow. A transaction
-            # without one of its records must not be committed.
+            # Acknowledged records are missing, or another producer has taken over, so no further batch can be sent. A
+            # transaction that lacks one of its records must not be committed.
             self._die(error)
             return
         if self._is_of_another_topic(error):
             for b in self._sealed:
-                b.outcome = Outcome.NOT_APPLIED  # or deleted with the former topic
+                b.outcome = Outcome.NOT_APPLIED  # if it was applied, it was deleted with the old topic
         starts_over = isinstance(error, UnknownProducer) and bool(batch.sequence)
         if not starts_over or batch.outcome is not Outcome.NOT_APPLIED:
             self._sealed.popleft()
@@ -384,7 +385,7 @@ class PartitionSender:
     def _divide(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large, and return whether that was possible.
 
-        It is not if a batch may have been applied, because such a batch must keep its sequence number.
+        Splitting is not possible if a batch may have been applied, because such a batch must keep its sequence number.
         """
         if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
             return False
@@ -456,7 +457,7 @@ class PartitionSender:
             self._linger = None
 
     def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
-        # Tasks start in the order of their creation, and so do the calls: batches leave in order.
+        # Tasks start in the order of their creation, and so do their calls, so batches are sent in order.
         task = self._loop.create_task(flight)
         self._flights.add(task)
         task.add_done_callback(self._landed)
@@ -547,7 +548,7 @@ class PartitionSender:
         Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
         resent if the connection broke.
         """
-        if not self._window:  # the batch travelled alone
+        if not self._window:  # the batch was sent alone
             fits = int(SLOW_S / max(seconds, 0.001))
         else:
             fits = int(self._in_flight * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1

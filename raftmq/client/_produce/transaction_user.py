@@ -78,7 +78,7 @@ class TransactionUser:
     def __init__(self, name: str, router: Router) -> None:
         self.name = name
         self.is_busy = False
-        """A transaction is open."""
+        """Whether a transaction is open."""
         self.producers: dict[str, TransactionProducer] = {}
         """The producers, keyed by topic."""
         self.failure: RaftmqError | None = None

@@ -11,7 +11,9 @@ PREFETCH_MAX = 128
 AHEAD_S = 0.5
 """Seconds of work for which messages are prefetched."""
 IDLE_S = 1.0
-"""A program that has not asked for a message for this many seconds is busy: its prefetched messages are released."""
+"""An application that has not asked for a message for this many seconds counts as busy, and its prefetched messages are
+released.
+"""
 WEIGHT = 1 / 16
 """Weight of the newest measurement in the mean time for a message."""
 
@@ -31,7 +33,9 @@ class Demand:
         self._adapts = prefetch is None
         self._ahead = 0 if prefetch is None else prefetch
         self._may_ask = True
-        """The program is expected to ask soon, though no task waits: it has just begun, or has stopped waiting."""
+        """Whether the application is expected to ask for a message soon, although no task is waiting. This is so just
+        after it has started or has stopped waiting.
+        """
         self._is_idle = False
         self._work_s = 0.0
         """The mean time from delivering a message until the application asks for the next, or 0 if not measured yet."""

@@ -98,7 +98,7 @@ class MessageHandler:
         self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
         """The handler tasks in start order, so that simulated runs are repeatable."""
         self._working = 0
-        """Tasks whose function has not returned. The others settle their messages."""
+        """The number of tasks whose handler has not returned. The other tasks are settling their messages."""
         self._acks_in_flight = 0
         """The number of acknowledgements in flight."""
         self._acks_done = asyncio.Event()
@@ -192,7 +192,7 @@ class MessageHandler:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 
     def _acknowledged(self, message: QueueMessage, error: BaseException | None) -> None:
-        if error is not None:  # the message is delivered again, and the others go on
+        if error is not None:  # the message is redelivered, and processing continues
             _log.warning("%r was not handled: %r", message, error)
         self._acks_in_flight -= 1
         if not self._acks_in_flight:

@@ -21,13 +21,13 @@ from raftmq.errors import RaftmqError
 _log = logging.getLogger("raftmq.queue")
 
 ABANDONED_MAX = 10_000
-"""Most abandoned messages that wait here to be released. Beyond this number the oldest are released early."""
+"""The maximum number of abandoned messages that wait to be released. Beyond it, the oldest are released early."""
 RETRY_S = 0.1
 """Pause after an extension that failed."""
 BLOCKED_S = 1.0
 """An event loop that is late by this, and by a third of a lease, was blocked by the application."""
 LONG_LEASES = 10
-"""Work that takes more leases than this is logged."""
+"""A warning is logged if processing takes longer than this many lease periods."""
 
 
 @dataclass(slots=True, eq=False)
@@ -70,7 +70,7 @@ class Delivery:
     uses_capacity: bool = True
     """Whether the message counts against the prefetch limit, because the application has not finished it."""
     is_logged: bool = False
-    """The warning that the work takes long has been logged."""
+    """Whether the warning about slow processing has been logged."""
 
     def __str__(self) -> str:
         return f"{self.topic}/{self.partition}@{self.offset}"
@@ -95,7 +95,9 @@ class Leases:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.Handle | None = None
         self._timer_due = 0.0
-        """When `_timer` runs. The handle itself does not say it where that is at once: uvloop then makes no timer."""
+        """When `_timer` is due. The handle cannot report this if it is due immediately, because uvloop then creates no
+        timer.
+        """
         self._calls: dict[int, asyncio.Task[None]] = {}
         """The Extend requests in flight, by partition."""
         self._releases: set[asyncio.Future[SettleResult]] = set()

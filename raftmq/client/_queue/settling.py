@@ -289,7 +289,7 @@ class Settler:
             response, doubtful = await self._call(select, request)
         except BaseException as error:
             if len(messages) > 1 and isinstance(error, InvalidArgument):
-                # One message has a wrong value: find it by halves, and settle the others.
+                # One message has an invalid value. Find it by bisection, and settle the others.
                 half = len(messages) // 2
                 await asyncio.gather(self._settle(options, messages[:half]), self._settle(options, messages[half:]))
                 return

@@ -101,7 +101,7 @@ class Seeds:
             raise PreconditionFailed(
                 "this cluster has no 'tls:' section, so it accepts any access key and does not issue its own"
             )
-        self._read_at = -math.inf  # whoever makes a key may have written the file a moment ago
+        self._read_at = -math.inf  # the file may have been written just before this request
         for first in (await self.by_name()).items():
             return first
         raise PreconditionFailed(

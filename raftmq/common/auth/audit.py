@@ -25,7 +25,7 @@ from raftmq.common.frozen import frozen
 FILE = "audit.jsonl"
 FILE_BYTES = 16 * 1024 * 1024
 FILES = 10
-"""The newest is `FILE`, older ones are FILE.1 to FILE.9."""
+"""The number of audit log files. The newest is `FILE`, and older ones are FILE.1 to FILE.9."""
 
 
 def files() -> list[str]:
@@ -43,7 +43,7 @@ NAMES_SHOWN = 10
 NAME_CHARACTERS = 256
 
 client_address: ContextVar[str] = ContextVar("client_address", default="")
-"""Where the client of the present call connects from. The listener sets it; tasks of the call inherit it."""
+"""The client address of the current call. The listener sets it, and the call's tasks inherit it."""
 
 
 @frozen
@@ -73,7 +73,7 @@ class AuditLog:
         directory with these files.
         """
         self.dropped = 0
-        """Lines lost because the disk did not take them."""
+        """The number of lines that were dropped because the disk did not keep up."""
         self._node = node
         self._may_write = may_write
         self._now = now

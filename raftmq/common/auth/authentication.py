@@ -213,7 +213,7 @@ class Authenticator:
         key = self._users().keys.get(key_id)
         secret = "" if key is None else await self.seeds.secret(key)
         if key is None or key_id not in self._users().keys:
-            self.note_failure("", address)  # without the id, which may be a secret in the wrong place
+            self.note_failure("", address)  # omit the id, which may be a misplaced secret
             raise UnknownKey("there is no access key with this id: it may have been revoked")
         source = f"{key_id} {network_of(address)}"
         self._key_limits.check(key_id, source)
@@ -251,7 +251,7 @@ class Authenticator:
 
     def _verifier(self, name: str, mechanism: str) -> Verifier:
         users = self._users()
-        secret = users.secret or self.cluster_id.encode()  # without a secret there is no user, which is no secret
+        secret = users.secret or self.cluster_id.encode()  # without a secret there are no users to hide
         return users.verifier(name, mechanism) or decoy(mechanism, name, secret)
 
     def sign_in(

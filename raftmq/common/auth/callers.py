@@ -12,7 +12,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.tls import DOMAIN
 
 USER_BYTES_MAX = 255
-"""The longest name of a user: as long as the subject of an OpenID token may be."""
+"""The maximum length of a user name in bytes, which equals the limit on the subject of an OpenID token."""
 AlternativeNameKind = Literal["dns", "uri", "email"]
 NO_USER_IN_CERTIFICATE = (
     "the client certificate has no common name that is a valid user name; to identify clients by a subject alternative "

@@ -1,8 +1,9 @@
 """Certificate logins for clusters whose TLS handshake does not request a client certificate (``client_certificates:
 false``).
 
-The client signs the node's challenge with the key of its certificate: a JSON web token with the certificate chain in
-its header ``x5c`` (RFC 7515), the audience ``raftmq login`` and the challenge as the claim ``nonce``. No IO.
+The client signs the node's challenge with its certificate's private key. The result is a JSON Web Token with the
+certificate chain in the ``x5c`` header (RFC 7515), the audience ``raftmq login``, and the challenge in the ``nonce``
+claim. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def check_assertion(
 def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
     """Raise VerificationError unless the first certificate is a client certificate that chains to one of `roots`."""
     trusted = verification.Store(x509.load_pem_x509_certificates(roots))
-    # A client's certificate need not have alternative names, which the defaults ask for.
+    # A client certificate need not have subject alternative names, although the default policy requires them.
     policy = verification.PolicyBuilder().store(trusted).time(dt.datetime.now(dt.UTC))
     any_extensions = verification.ExtensionPolicy.permit_all()
     authorities = any_extensions.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, None)

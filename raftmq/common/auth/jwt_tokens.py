@@ -30,11 +30,11 @@ KEYS_BYTES_MAX = 1024 * 1024
 KEYS_MAX = 100
 FETCH_TIMEOUT_S = 10.0
 KEEP_S = 300.0
-"""After so long, keys are read again when a token needs them."""
+"""Keys that are older than this are reloaded when a token needs them."""
 RETRY_S = 10.0
 """The minimum time between two reloads, so that an unauthenticated client cannot make a node flood the issuer."""
 CLOCK_SKEW_S = 60
-"""An issuer's clock may differ by so much."""
+"""The tolerated difference between an issuer's clock and this node's, in seconds."""
 TOKEN_BYTES_MAX = 8 * 1024
 USABLE = "RSA of 2048 bits or more, ECDSA with P-256, P-384 or P-521, or Ed25519"
 """Describes the key types that are accepted for signatures."""
@@ -49,13 +49,13 @@ class Issuer:
     """A trusted token issuer, and the audience that its tokens must name."""
 
     issuer: str
-    """The claim ``iss``, character by character."""
+    """The exact value that the token's ``iss`` claim must have."""
     audience: str
     """The audience that the token's ``aud`` claim must include."""
     keys: str | Path
-    """A file, or an https address."""
+    """The file or https URL that has the issuer's public keys."""
     claim: str = "sub"
-    """The claim that is the caller's name."""
+    """The claim that holds the user name."""
 
 
 @frozen
@@ -170,7 +170,7 @@ def claims_of(
     import jwt
 
     _teach_new_names()
-    # `nbf` says from when on a token counts; `iat` only tells when it was made (RFC 7519, section 4.1).
+    # `nbf` says when a token becomes valid, whereas `iat` only says when it was issued (RFC 7519, section 4.1).
     found: dict[str, Any] = jwt.decode(
         token, key, algorithms=list(algorithms), audience=audience, leeway=CLOCK_SKEW_S,
         options={"require": list(needed), "verify_iat": False}, **expected,  # type: ignore[arg-type]

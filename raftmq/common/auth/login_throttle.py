@@ -31,7 +31,7 @@ class _Allowance:
         self._at_once = at_once
         self._per_s = per_s
         self._spent: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
-        """Failures that are not forgiven yet, and when they were counted."""
+        """The failures that still count against each allowance, and when they were last updated."""
 
     def wait_s(self, key: Hashable, now: float) -> float:
         """Return the seconds until another failure is allowed, or 0 if it is allowed now."""
@@ -57,7 +57,7 @@ class GuessLimits:
         self._of_user = _Allowance(50, 2.0)
         self._of_known = _Allowance(10, 0.2)
         self._known: OrderedDict[tuple[str, str], None] = OrderedDict()
-        """Users, with the networks from which they have signed in."""
+        """The pairs of a user and a network from which that user has logged in."""
 
     def check(self, user: str, address: str) -> None:
         """Raise Overloaded, with the time to wait, if the login is throttled.

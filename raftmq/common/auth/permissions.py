@@ -13,7 +13,7 @@ DECISIONS_MAX = 10_000
 """The number of cached decisions. Callers may request any number of names, so a full cache is cleared."""
 
 Sees = Callable[[Resource, str], bool]
-"""Whether somebody may describe the thing of this kind and name."""
+"""A function that returns whether the caller may describe the resource with this type and name."""
 
 
 def everything(_resource: Resource, _name: str) -> bool:

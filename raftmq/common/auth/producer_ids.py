@@ -2,13 +2,14 @@
 
     id = mark of the user (17 bits), number (36 bits)
 
-A partition trusts the producer id in a batch, so a client that writes under another producer's id can fence it. With
-permissions each id therefore begins with a mark, which follows from the user's name and the cluster's secret: any node
-can check it, and none has to remember who got which id. Neither clients nor the log change. Two users have the same
-mark with a chance of 1 in 131,071; nobody can choose a name for its mark, as nobody knows the secret.
+A partition trusts the producer id in a batch, so a client that writes under another producer's id can fence that
+producer. With ACLs, each id therefore begins with an owner mark, which is derived from the user name and the cluster
+secret. Any node can check the mark, so none has to remember who got which id, and neither clients nor the log format
+change. Two users have the same mark with a probability of 1 in 131,071. An attacker cannot choose a name with a given
+mark without knowing the secret.
 
-36 bits are enough for 100 new producers a second, for 21 years. All 53 bits fit into a floating-point number, as which
-some languages read them. An id without a mark was given out before there were permissions, and is accepted.
+36 bits are enough for 100 new producers per second for 21 years. All 53 bits fit exactly into a floating-point number,
+which is how some languages read them. An id without a mark was issued before ACLs were enabled, and is accepted.
 """
 
 from __future__ import annotations

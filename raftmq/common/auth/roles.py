@@ -16,11 +16,11 @@ class Role(Enum):
     OPERATOR = "operator"
     """An operator manages nodes, topics, groups and quotas, but cannot read or write records, or delete anything."""
     PRODUCER = "producer"
-    """Writes to the topics and exchanges that are named."""
+    """A producer may write to the given topics and exchanges."""
     CONSUMER = "consumer"
-    """Reads the topics that are named, alone and in the groups that are named."""
+    """A consumer may read the given topics, with or without the given groups."""
     MONITORING = "monitoring"
-    """Sees everything but records, and changes nothing. For metrics, too."""
+    """A monitoring user may see everything except records, including metrics, but cannot change anything."""
 
 
 _EVERYWHERE = {

@@ -29,7 +29,7 @@ ValueT = TypeVar("ValueT")
 EVERYONE = "*"
 ANY_NAME = "*"
 NAME_MAX = 249
-"""Characters of the name of a topic, a group or an exchange."""
+"""The maximum number of characters in the name of a topic, a group or an exchange."""
 _OWN_TOPIC, _OWN = "__groups", "__raftmq"
 
 

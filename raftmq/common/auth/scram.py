@@ -5,8 +5,8 @@
            ── proof ─────>             shows that the client knows the password
            <── signature ─             shows that the server knows the verifier, and is no impostor
 
-What a cluster keeps of a password is a verifier for each mechanism, with the fields that Kafka keeps. As in Kafka, a
-password counts by its UTF-8 bytes as they are, without the normalisation (SASLprep) that the RFC asks for. No IO.
+For each password, the cluster stores one verifier per mechanism, with the same fields as Kafka. As in Kafka, the
+password's UTF-8 bytes are used without the normalisation (SASLprep) that the RFC requires. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ MECHANISMS: Mapping[str, str] = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sh
 ITERATIONS = 16_384
 """The iteration count of new verifiers. It is the same for all users, including the decoys of unknown ones."""
 ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 1_000_000
-"""A client refuses fewer, as a false server could ask for a cheap proof and guess the password from it. More would keep
-the client busy for minutes."""
+"""The iteration counts that a client accepts. With fewer, a rogue server could request a cheap proof and guess the
+password from it. More would keep the client busy for minutes.
+"""
 SALT_BYTES = 16
 MESSAGE_BYTES_MAX = 4_096
 
 _NO_BINDING = re.compile(rb"([ny]),(?:a=([^,]*))?,")
-"""The header of a client's first message. ``p=`` would bind the login to the TLS connection, which no verifier here
-offers."""
+"""The GS2 header of a client's first message. ``p=`` would request TLS channel binding, which raftmq does not support.
+"""
 
 
 class ScramError(Exception):
@@ -165,7 +166,7 @@ class ServerExchange:
         verifier = self._verifier
         assert verifier is not None, "the challenge comes first"
         found = _attributes(proof, "crp")
-        # librdkafka before 2.6.1 puts its own part before the nonce once more. The node's part is there all the same.
+        # librdkafka before 2.6.1 repeats its own part at the start of the nonce. The server's part is still included.
         if found["r"] not in (self._nonce, self._clients_nonce + self._nonce) or _decoded(found["c"]) != self._header:
             raise ScramError("the client's SCRAM proof belongs to another login attempt")
         last = proof.rpartition(b",p=")[0]

@@ -2,10 +2,10 @@
 
     rmq1.BASE64URL(signature, kind, version, expiry, name)
 
-The key of the signature comes from the cluster's secret, which all nodes have. So a client signs in once, at any node,
-and no node keeps a table of sessions that would be lost by its restart. A session ends at its expiry, and earlier when
-its user is deleted or gets another password: either changes the user's version. A logout ends it, too: the metadata
-lists such sessions until they would have expired. No IO.
+The signing key is derived from the cluster secret, which all nodes have. So a client logs in once, at any node, and no
+node keeps a session table that a restart would lose. A session ends when it expires, or when its user is deleted or
+gets a new password, both of which change the user's version. A logout also ends it: the metadata lists logged-out
+sessions until they would have expired. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftmq.common.frozen import frozen
 
 PREFIX = "rmq1."
 BY_CERTIFICATE = "CERTIFICATE"
-"""The mechanism of a login by ``certificate_login``, beside those of ``scram``."""
+"""The name of the login mechanism in ``certificate_login``. The other mechanisms are in ``scram``."""
 LIFETIME_S = 12 * 3600
 """The lifetime of a session, after which the password is needed again. Clients log in again automatically before
 then.

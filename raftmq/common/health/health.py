@@ -116,9 +116,9 @@ class Snapshot:
     def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
         """Return why a node's replica does not count as in sync yet, or "" if it does or its state is unknown.
 
-        "suspect": the replica may have lost entries that it had acknowledged, and neither votes nor counts for a quorum
-        until it has all entries again; "catching up": the replica runs, and is not in sync; "away": its node does not
-        answer.
+        A "suspect" replica may have lost entries that it had acknowledged, and neither votes nor counts towards a
+        quorum until it has them all again. A replica that is "catching up" is running but not in sync. A replica is
+        "away" if its node does not respond.
         """
         known = self.replicas.get(node, ())
         if known is None:
@@ -133,8 +133,8 @@ class Snapshot:
 def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
     """Return the reasons why a node is not ready, as its process reports them.
 
-    A process whose raftmq is too old for such a report is judged by its boot count: if the cluster knows only an
-    older one, it has not admitted the node since the node's last start.
+    A node whose release is too old for such a report is judged by its boot count. If the cluster knows only an older
+    boot count, it has not admitted the node since its last start.
     """
     if not process.unready and process.boot_count > node.boot_count:
         return (
@@ -291,7 +291,7 @@ def _outside(snapshot: Snapshot) -> Iterator[Finding]:
     known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
-        # `_fatal` reports a missing controller, from the answers of all nodes: this node's view of that is left out.
+        # `_fatal` reports a missing controller based on all nodes' responses, so this node's own report is left out.
         reasons = [why for why in unready if not why.startswith("controller:")]
         yield from (Finding(f"node {node}: {why}", node) for why in reasons)
         if node not in known and not reasons:

@@ -19,9 +19,9 @@ from raftmq.common.health.types import (
 @frozen
 class Survey:
     views: Mapping[int, ClusterDescription]
-    """Cluster descriptions, by the id of the node that gave them."""
+    """Each node's description of the cluster, by node id."""
     silent: Mapping[int, str]
-    """Nodes that belong to the cluster and did not answer, each with the reason, as far as it is known."""
+    """The cluster members that did not respond, each with the reason if it is known."""
     replicas: Mapping[int, tuple[ReplicaDescription, ...] | None] = field(default_factory=dict)
     """Each node's description of its own replicas; None for a node that gave none."""
     hanging: frozenset[int] = frozenset()

@@ -15,11 +15,11 @@ class PartitionDescription:
     partition: int
     group_id: int
     leader: int | None
-    """Node id of the leader; None: no leader is known."""
+    """The leader's node id, or None if no leader is known."""
     leader_epoch: int
     replicas: tuple[int, ...]
     in_sync: tuple[int, ...]
-    """Node ids; empty where the answering node does not know them."""
+    """The node ids of the in-sync replicas. It is empty if the responding node does not know them."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class NodeDescription:
     port: int
     rack: str
     fenced: bool
-    """The node's session with the controller has lapsed, or it has none."""
+    """Whether the node has no session with the controller, or its session has expired."""
 
     def __str__(self) -> str:
         return f"node {self.node_id} at {self.host}:{self.port}"
@@ -66,10 +66,9 @@ class ClusterNodeDescription:
     leaving: bool = False
     """The node is drained, or being drained."""
     max_cluster_version: int = 0
-    """The newest cluster version that the node supports; 0: the node that answered is too old to report it."""
+    """The newest cluster version that the node supports, or 0 if the responding node is too old to report it."""
     software_version: str = ""
-    """The node's version of raftmq, as the node itself reports it; "" where the node was not asked, or is too old to
-    report it."""
+    """The raftmq version that the node itself reports, or "" if it was not queried or is too old to report it."""
 
 
 @frozen
@@ -85,7 +84,7 @@ class VersionHold:
     held_by: tuple[int, ...] = ()
     """Nodes whose configuration leaves the decision to an operator (``raise_version``)."""
     away: tuple[int, ...] = ()
-    """Nodes that are down: it is not known with which version they will restart."""
+    """The nodes that are down. They may restart with an older release."""
 
 
 @frozen
@@ -148,20 +147,20 @@ class OperationDescription:
     state: str
     """running, cancelling, done or cancelled."""
     node_id: int
-    """The node that the operation is about; for a move, the node that the replica leaves; for a balance 0."""
+    """The node that the operation affects. For a move, this is the source node, and for a balance it is 0."""
     topic: str
-    """Set for a move, like `partition` and `to_node_id`; empty where the topic was deleted meanwhile."""
+    """The topic of a replica move, like `partition` and `to_node_id`. It is empty if the topic has been deleted."""
     partition: int
     to_node_id: int
     moves: int
     """Number of replicas to be moved when the operation began; `moves_left` of them are left."""
     moves_left: int
     reason: str
-    """What the operation waits for now, or why it ended as it did, where `state` does not say everything."""
+    """What the operation is waiting for, or why it ended, if `state` alone does not explain that."""
     started_ms: int
-    """In milliseconds since the Unix epoch."""
+    """The start time, in milliseconds since the Unix epoch."""
     ended_ms: int | None
-    """In milliseconds since the Unix epoch; None: the operation is not over."""
+    """The end time in milliseconds since the Unix epoch, or None if the operation has not ended."""
     plan: OperationPlan | None = None
     """What the operation would do. None if this was not a dry run, or if the cluster is too old to report it."""
 
@@ -176,9 +175,9 @@ class NodeLink:
 
     node_id: int
     connected: bool
-    """The first node reaches the other."""
+    """Whether the reporting node can reach the other node."""
     heard: bool
-    """The other node reaches the first."""
+    """Whether the reporting node receives messages from the other node."""
 
 
 @frozen
@@ -189,7 +188,7 @@ class Restraint:
     partitions: tuple[int, ...]
     cause: str
     group: str = ""
-    """The consumer group or queue group that causes it; "" where no group does."""
+    """The consumer group or queue group that causes the throttling, or "" if no group does."""
     refuses: bool = True
     """True if this already rejects, delays or drops producers' records, and False if it soon may."""
 
@@ -203,7 +202,7 @@ class MissingRule:
     """topic, group, exchange or cluster."""
     name: str
     allow: tuple[str, ...]
-    """Operations: read, write, ..."""
+    """The operations to allow, such as read and write."""
 
 
 @frozen
@@ -218,30 +217,31 @@ class NodeView:
     """Log index of the newest metadata change that the node has applied: of two nodes, the node with the higher index
     has newer metadata."""
     unready: tuple[str, ...] = ()
-    """What keeps the node from serving clients well, as its /readyz reports it."""
+    """The reasons why the node is not ready to serve clients, as its /readyz reports them."""
     restraints: tuple[Restraint, ...] = ()
     """The throttles in partitions that the node leads."""
     open: bool = False
-    """Every client that reaches the node's client port may read and change everything. False also where the node is too
-    old to report it."""
+    """Whether any client that reaches the client port may read and change everything. It is also False if the node is
+    too old to report it.
+    """
     certificate_expires: datetime | None = None
-    """When the node's certificate expires; None: the node does not use TLS."""
+    """When the node's certificate expires, or None if the node does not use TLS."""
     accepts_both: bool = False
-    """The node's ports accept TLS and plain text, because the cluster moves from one to the other."""
+    """Whether the node's ports accept both TLS and plain text, because the cluster is migrating between them."""
     plain_text_clients: tuple[str, ...] = ()
     """While the node accepts both: hosts whose clients are connected in plain text, or were within the last hour."""
     enforces_permissions: bool = False
-    """Users may do only what rules allow. False: every client that can connect may do everything."""
+    """Whether ACLs are enforced. If not, every client that can connect may do everything."""
     suspect: bool = False
-    """Replicas of the node may have lost synced data, and do not count until they have caught up."""
+    """Whether the node has replicas that may have lost synced data. They do not count until they have caught up."""
     missing_rules: tuple[MissingRule, ...] = ()
     """The ACL rules that requests of the last day would have needed, while the node uses TLS but enforces no ACLs."""
     nameless_clients: tuple[str, ...] = ()
     """The hosts of clients that made unauthenticated requests in the last hour, under the same condition."""
     slow_sync_ms: int = 0
-    """How long a sync of the node's disk takes, while the disk is slow; 0: it keeps up."""
+    """How long an fsync takes while the node's disk is slow, or 0 if the disk keeps up."""
     time_ms: int = 0
-    """The node's clock when it answered, in milliseconds since the Unix epoch; 0: the node is too old to report it."""
+    """The node's clock when it responded, in milliseconds since the Unix epoch, or 0 if it is too old to report it."""
 
 
 @frozen
@@ -250,13 +250,13 @@ class ClusterDescription:
     name: str
     nodes: tuple[ClusterNodeDescription, ...]
     controller: int | None
-    """Node id of the controller's leader; None: no leader is known."""
+    """The node id of the controller's leader, or None if no leader is known."""
     controller_epoch: int
     topics: tuple[TopicDescription, ...]
     version: ClusterVersion | None = None
     """The cluster version, or None if the responding node is too old to report it."""
     view: NodeView | None = None
-    """The view of the node that answered; None: the node is too old to report it."""
+    """The responding node's report on its own state, or None if it is too old to provide one."""
     removed: tuple[int, ...] = ()
     """Nodes that an operator has removed and not added again."""
 
@@ -299,4 +299,4 @@ class ServerDescription:
     max_message_bytes: int
     max_batch_bytes: int
     unready: tuple[str, ...] = ()
-    """What keeps the node from serving clients well, as its /readyz reports it."""
+    """The reasons why the node is not ready to serve clients, as its /readyz reports them."""

@@ -21,7 +21,7 @@ class Certificate:
     subject: str
     """The common name, which for a client is the name of its user."""
     names: tuple[str, ...]
-    """DNS names and IP addresses that it stands for."""
+    """The DNS names and IP addresses for which the certificate is valid."""
     issuer: str
     not_before: dt.datetime
     not_after: dt.datetime

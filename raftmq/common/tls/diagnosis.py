@@ -28,7 +28,7 @@ GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 
 TLS_ANSWERS = (b"\x16", b"\x15")
 """First bytes of TLS records: of a handshake, and of an alert."""
 _SETTINGS = b"\x04"
-"""The fourth byte of what gRPC answers to the greeting."""
+"""The frame type SETTINGS, which is the fourth byte of gRPC's response to the connection preface."""
 _OF_KAFKA = struct.pack(">ihhih", 10, 18, 0, 0, -1)
 """An ApiVersions request, which Kafka listeners answer for anyone. They close at once on anything but a request."""
 
@@ -82,7 +82,7 @@ def _answer(host: str, port: int, question: bytes) -> bytes:
         connection.sendall(question)
         try:
             return connection.recv(len(GREETING))
-        except ConnectionResetError:  # closed before it had read all of the question
+        except ConnectionResetError:  # closed before it had read the whole probe
             return b""
 
 
@@ -109,7 +109,7 @@ def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
     ):
         if secured.selected_alpn_protocol() != "h2":
             return WRONG_PORT
-        # With TLS 1.3 the handshake is over here before the node has looked at this side's certificate.
+        # With TLS 1.3, the client finishes the handshake before the node has checked the client's certificate.
         secured.sendall(GREETING)
         if secured.recv(1):
             return ""

@@ -66,7 +66,7 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
         try:
             context.load_cert_chain(files.certificate, files.key)
             context.load_verify_locations(cadata=authorities_text(pems))
-        except OSError as error:  # a key that is too short, for example: gRPC's library takes it, and ``ssl`` does not
+        except OSError as error:  # for example a short key, which gRPC accepts and ``ssl`` does not
             reason = getattr(error, "reason", None) or error
             raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {reason}") from None
     return made
@@ -186,7 +186,7 @@ class NodeTls(ServerTls):
 
     def dialling(self, node: int | None) -> dict[str, Any]:
         """Return asyncio's TLS arguments for connecting to the peer port of `node`, or of any node if it is None."""
-        name = self._name_of(node)  # proxies may choose by it; ``ssl`` sends no part that is longer than DNS allows
+        name = self._name_of(node)  # for SNI proxies; ``ssl`` rejects labels longer than DNS allows
         is_for_dns = all(0 < len(part) <= _LABEL_MAX for part in name.split("."))
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
 

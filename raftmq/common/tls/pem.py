@@ -25,9 +25,9 @@ class Pems:
     """The PEM data that one end of a TLS connection needs."""
 
     roots: bytes
-    """Authorities whose certificates are accepted; empty: those that the system trusts."""
+    """The trusted certificate authorities. If this is empty, the system's trust store is used."""
     certificate: bytes = b""
-    """The own certificate, followed by any intermediate certificates."""
+    """This side's own certificate, followed by any intermediate certificates."""
     key: bytes = b""
 
 

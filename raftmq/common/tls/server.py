@@ -53,7 +53,7 @@ class ServerTls:
         self._pems = read_pems(files)
         self.certificate = self._load(self._pems)
         self.version = 1
-        """Grows with each certificate that is taken into use."""
+        """A counter that increases whenever a new certificate is loaded."""
         self._last_problem = ""
         if is_exposed(files.key):
             _log.warning("every user of this machine can read the key of this node", file=str(files.key))
@@ -98,7 +98,7 @@ class ServerTls:
             given = self.version
             return self._configuration()
 
-        fetcher = cast("Callable[[], _Configuration]", newest)  # the stubs do not know that None means: as before
+        fetcher = cast("Callable[[], _Configuration]", newest)  # the stubs do not allow None, which means unchanged
         return grpc.dynamic_ssl_server_credentials(
             self._configuration(), fetcher, require_client_authentication=client_certificates
         )
@@ -145,10 +145,10 @@ class ServerTls:
         return True
 
     def _report(self, error: Exception) -> None:
-        if str(error) != self._last_problem:  # half-written files are whole the next time
+        if str(error) != self._last_problem:  # half-written files will be complete at the next poll
             self._last_problem = str(error)
             _log.warning("new certificates cannot be used", reason=str(error))
 
     def _configuration(self) -> _Configuration:
-        pems = self._pems  # once: another thread may replace them, and a key fits its own certificate alone
+        pems = self._pems  # read once, since another thread may replace the key and certificate
         return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.roots)

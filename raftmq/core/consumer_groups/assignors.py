@@ -13,7 +13,7 @@ from heapq import heapify, heappop, heappush
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
 
 Assignment = dict[TopicPartition, str]
-"""The member id for each partition; one that nobody reads is left out."""
+"""The member id for each partition. Partitions without a subscriber are left out."""
 _Place = tuple[tuple[str, ...], str]
 """The members of one rack among those with the same subscriptions, as (subscribers, rack)."""
 _Near = defaultdict[_Place, defaultdict[frozenset[str], list[TopicPartition]]]
@@ -64,8 +64,8 @@ class _Assignment:
     def keep(self, before: Mapping[TopicPartition, str]) -> None:
         """Let each member keep its previous partitions, as far as its subscriptions and its share allow.
 
-        First each member keeps at most the smaller share. Then those that had more keep one more, while larger shares
-        remain.
+        Each member first keeps at most the base number of partitions. Members that had more then keep one extra, as
+        long as extra partitions remain.
         """
         extra: list[tuple[TopicPartition, str]] = []
         above: dict[tuple[str, ...], int] = {}

@@ -21,7 +21,7 @@ class Consumers:
     lowest: Offset | None = None
     """The lowest committed offset, including those of open transactions, or None if there is none."""
     is_awaited: bool = False
-    """A group reads the partition, and has committed nothing of it yet."""
+    """Whether a group reads the partition but has not committed an offset for it yet."""
     lowest_group: str = ""
     """The group that is furthest behind, with ties broken by name. Empty if there is none or its name is unknown."""
     slowest: Offset | None = None

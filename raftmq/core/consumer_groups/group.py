@@ -69,10 +69,12 @@ class ConsumerGroup:
         """The log tick since which the group is known to be empty, or 0 if it is not."""
         self.assignor = Assignor.STICKY
         self.facts: dict[str, TopicMetadata] = {}
-        """Topics that members read, by name, as far as they exist."""
+        """The metadata of the existing topics that members subscribe to, by name."""
         self.members: dict[str, Member] = {}
         self.classic: ClassicMembers | None = None
-        """Members that speak Kafka's protocol, and assign partitions themselves. A group has them or `members`."""
+        """The members that use Kafka's classic protocol and assign partitions themselves. A group has either these or
+        `members`.
+        """
         self.owners: dict[TopicPartition, Ownership] = {}
         self.target: Assignment = {}
         self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
@@ -80,7 +82,7 @@ class ConsumerGroup:
         """The offsets committed in open transactions, which have not taken effect yet."""
         self._views: dict[str, tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]] = {}
         self._shares: Counter[str] = Counter()
-        """How many partitions each member is to read, as of `_views`."""
+        """The number of partitions in each member's target assignment, as of `_views`."""
 
     @property
     def is_forgettable(self) -> bool:
@@ -145,8 +147,8 @@ class ConsumerGroup:
     def join(self, member: Member, assignor: Assignor | None, facts: Iterable[TopicMetadata]) -> None:
         """Add `member`, or update the topics or settings of an existing one. If `assignor` is None, it is unchanged.
 
-        A member with an instance id replaces the one that has it. Raises PreconditionFailed where the group is full, or
-        has members that speak Kafka's protocol.
+        A member with an instance id replaces the member that has the same one. Raises PreconditionFailed if the group
+        is full, or has members that use Kafka's protocol.
         """
         if self.classic is not None:
             raise PreconditionFailed(
@@ -222,8 +224,9 @@ class ConsumerGroup:
     def begin_added(self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int) -> list[TopicPartition]:
         """Commit offset 0 for each new partition of a topic that the group already read, and return those partitions.
 
-        With start "latest" a member would otherwise skip what was sent to them before it was assigned them. Topics get
-        partitions only from cluster version 8 on: earlier nodes, which know nothing of this, never have to apply it.
+        With start "latest", a member would otherwise skip the records that were sent to these partitions before they
+        were assigned. Partitions can be added only from cluster version 8 on, so older nodes, which lack this rule,
+        never have to apply it.
         """
         added = [
             key
@@ -266,7 +269,7 @@ class ConsumerGroup:
         read = {name for member in self.members.values() for name in member.topics}
         self.facts = {name: topic for name, topic in sorted(self.facts.items()) if name in read}
         members = [member for _, member in sorted(self.members.items())]
-        # Start from the owners, and from the targets of unowned partitions, so that no member loses what it was due.
+        # Start from the current owners, and from the targets of unowned partitions, so that assignments stay sticky.
         before = {**self.target, **{key: owner.member_id for key, owner in self.owners.items()}}
         self.target = assign(self.assignor, members, self.facts.values(), before)
         self._settle()

@@ -3,13 +3,13 @@
     commit in a transaction ──> pending ──end: committed──> offsets of the group
                                    └──────end: aborted────> forgotten
 
-Membership is checked at the time of the commit, so the end of the transaction checks nothing. In the meantime, no
+Membership is checked at the time of the commit, so the end of the transaction needs no check. In the meantime, no
 consumer should start reading a partition whose offset is about to be replaced, or work would be done twice. If one
 commits there anyway, outside a transaction or in another one, no offset moves backwards: the highest committed offset
 wins.
 
 A transaction ends in a later epoch than it began in, so remembering each producer's epoch fences commits that arrive
-after the end. If the epoch stays the same, the number of the last end filters out a repeated end.
+after the end. If the epoch stays the same, the number of the last transaction marker identifies a repeated marker.
 """
 
 from __future__ import annotations

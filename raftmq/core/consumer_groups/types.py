@@ -94,4 +94,4 @@ class ClassicMembers:
     generation: int
     member_ids: frozenset[str]
     content: bytes
-    """Serialised ``ClassicGroup``, the same on all replicas."""
+    """The serialised ``ClassicGroup``, which is the same on all replicas."""

@@ -118,7 +118,7 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
         for place in places:
             if place.repeats:
                 following[place] = None
-            # A word of a key is never special.
+            # Wildcards have no special meaning in a routing key.
             for step in (word, ONE) if word not in (ONE, ANY_NUMBER) else (ONE,):
                 if step in place.next:
                     following[place.next[step]] = None

@@ -1,16 +1,17 @@
 """Plans how replicas and preferred leaders are spread evenly over the nodes. Pure functions.
 
-Every planned move makes the cluster better by the first of these measures that it changes, and none before it worse:
+Plans are judged by the following criteria, in order of priority. Every planned move improves one of them without making
+an earlier one worse:
 
 1. **Racks**: the replicas of a partition are in as many racks as possible.
 2. **Disks**: all disks are equally full, within `BAND`. A difference that is small for the disks does not count.
 3. **Nodes** hold equally many replicas.
 
-So the search ends, and its result is a plan that leaves nothing to plan. To even out disks, it takes replicas that are
-as large as what is missing; to even out the number of replicas, it takes the smallest ones.
+So the search terminates, and planning again after the plan is applied finds nothing to move. To even out disk usage, it
+moves replicas whose size is close to the difference. To even out the number of replicas, it moves the smallest ones.
 
-**Leaders** cost traffic, not disk space: the first replica of each partition is chosen last, so that nodes lead equally
-many partitions, and partitions with much traffic are on different nodes.
+**Leadership** costs traffic, not disk space. Preferred leaders are chosen last, so that nodes lead equally many
+partitions and busy partitions are led by different nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftmq.core.metadata.placement import Assignment
 from raftmq.core.raft.membership import majority
 
 BAND = 0.1
-"""How far a disk may be from the average, as a part of the average."""
+"""How far a disk's usage may be from the average, as a fraction of the average."""
 BAND_LEAST = 0.005
 """The minimum band, as a fraction of the disk's size. A smaller difference is not worth a move."""
 UNEVEN = 1.5
@@ -34,7 +35,7 @@ UNEVEN = 1.5
 balanced cluster should stay balanced.
 """
 FULL = 0.9
-"""A disk that would be fuller gets no replicas."""
+"""A disk gets no replicas that would fill more than this fraction of it."""
 CAPACITY_UNKNOWN = 1 << 40
 TRAFFIC_LEAST = 1 << 20
 """Partitions with fewer bytes per second than this count as having no traffic."""
@@ -71,7 +72,7 @@ class PlannedMove:
 @frozen
 class BalancePlan:
     moves: tuple[PlannedMove, ...]
-    """The moves, in order. Several may belong to one partition, which then makes them one after another."""
+    """The moves, in order. Several may belong to one partition, and then run one after another."""
     preferences: Mapping[GroupId, Assignment]
     """The replicas of each partition that gets another preferred leader, after all moves, in order of preference."""
     unmoved: int
@@ -188,7 +189,7 @@ class _Draft:
             before = self._excess(source, 0) + self._excess(target, 0)
             if not before:
                 continue
-            # What would have to move for both disks to be equally full afterwards:
+            # The number of bytes that would have to move to make both disks equally full:
             gap = self._fill(source) - self._fill(target)
             ideal = gap / (1 / self._capacity[source] + 1 / self._capacity[target])
             least = self._band * min(self._capacity[source], self._capacity[target]) / 100
@@ -226,7 +227,7 @@ class _Draft:
     def _even_node(self) -> bool:
         for source, target in self._pairs(self._count):
             if self._count[source] - self._count[target] < 2:
-                break  # the pairs that follow are closer still
+                break  # the remaining pairs differ even less
             before = self._excess(source, 0) + self._excess(target, 0)
             for size, group in self._held[source]:
                 if not self._may_move(size, group, source, target):

@@ -37,10 +37,10 @@ class NodeRegistered:
     id: ReplicaId
     boot_count: BootCount
     host: str
-    """The host of the node for clients, with `client_port` and `http_port`."""
+    """The host to which clients connect, on `client_port` and `http_port`."""
     client_port: int
     peer_host: str
-    """The host of the node for other nodes, with `peer_port`."""
+    """The host to which other nodes connect, on `peer_port`."""
     peer_port: int
     http_port: int
     rack: str

@@ -3,8 +3,8 @@
 ``raftmq.core.exchanges`` uses them to route messages.
 
 Exchanges may be bound to each other in cycles: a router visits each exchange once per message. The topic or exchange
-that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typing
-error is refused at once. When that topic or exchange is deleted, the binding or alternate is removed with it.
+that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typo is
+rejected immediately. When that topic or exchange is deleted, the binding or alternate is removed with it.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ class ExchangeKind(IntEnum):
     """
 
     DIRECT = 1
-    """Bindings whose routing key equals the record's."""
+    """A record follows the bindings whose routing key equals its own."""
     FANOUT = 2
     """A record follows every binding."""
     TOPIC = 3
-    """Bindings whose routing key is a pattern of words that matches the record's routing key."""
+    """A record follows the bindings whose pattern matches its routing key."""
     HEADERS = 4
-    """Bindings whose headers the record has: all of them or, with `Binding.any`, at least one."""
+    """A record follows the bindings whose headers it has: all of them or, with `Binding.any`, at least one."""
 
 
 SNS = "raftmq-sns:"
@@ -183,7 +183,7 @@ Ways = Mapping[Destination, Mapping[Way, None]]
 def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage:
     """Apply an exchange or binding event and return the new metadata. Raises PoisonEntry if it is inconsistent.
 
-    Exchanges that the event does not change stay the same objects: routers look only at exchanges that are new objects.
+    Exchanges that the event does not change remain the same objects, because routers detect changes by identity.
     """
     exchanges = image.exchanges
     match event:
@@ -331,7 +331,7 @@ def delete_exchange(
     """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
     as their alternate, and `force` is False.
 
-    `names` says whether that error may name an exchange.
+    `names` returns whether the error message may reveal an exchange's name.
     """
     _exchange(image, name, "name")
     users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})

@@ -56,23 +56,23 @@ NEW_CLUSTER = 1
 # The first cluster version that allows each feature:
 OFFSETS_EXPIRE = 2  # coordinators may let groups without members expire
 PARKINGS_NAMED = 3  # leaders may propose commands of version 3 (``partition.commands.PARKINGS_VERSION``)
-DRAIN_SHARED = 4  # version 4 commands; before, each partition's share of a drain rate is rounded up
+DRAIN_SHARED = 4  # version 4 commands; earlier, each partition's share of a drain rate is rounded up
 SWEEPS = 11  # leaders may propose commands of version 8: purges of queues, and releases that count as no delivery
 QUEUE_RULES = 6  # leaders may propose commands of version 6; before, partitions apply older rules
-USERS = 7  # users may sign in with a password, and have rules
-KAFKA = 7  # leaders may append batches of ``CODEC_KAFKA``, and keep members of groups that speak Kafka's protocol
+USERS = 7  # users may log in with a password, and have ACL rules
+KAFKA = 7  # leaders may append ``CODEC_KAFKA`` batches, and consumer groups may have Kafka members
 MORE_PARTITIONS = 8  # the controller may add partitions to a topic
 REWIND = 8  # coordinators may propose commands of version 4 (``consumer_groups.commands``)
 LOGOUTS = 9  # the controller may end single sessions
 UNDERSCORES = 9  # topic names may begin with "__"; before, nodes treat such topics as internal
 OFFSETS_LEFT = 9  # coordinators may propose commands of version 5
-COMPACTION = 10  # topics may say that they are compacted, and leaders propose commands of version 7 for them
-TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
-NUMBERED_ENDS = 11  # coordinators may number the ends of transactions that keep their epoch
-AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
+COMPACTION = 10  # topics may be compacted, and leaders may propose commands of version 7 for them
+TRANSACTIONS = 10  # the internal transactions topic, and all log entries for transactions, are allowed
+NUMBERED_ENDS = 11  # coordinators may number the transaction markers that keep the producer epoch
+AMQP = 11  # exchanges and bindings may have labels, and nodes may announce their in-memory queues to each other
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
-SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+SQS = 12  # topics may have SQS queue attributes, and users may have access keys
 LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
 REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 CONSUMER_TIMEOUTS = 13  # the stored declaration of an AMQP queue may have ``x-consumer-timeout``
@@ -81,7 +81,7 @@ AMQP_HEADERS = 13  # records of AMQP messages store each header once, without th
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
 SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
-KAFKA_SEQUENCES = 13  # the sequences of Kafka batches may wrap around, and a forgotten producer may resume at any
+KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired producer may resume at any of them
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
 REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
@@ -216,7 +216,7 @@ class Hold:
     rises_in_ms: int | None
     """The milliseconds until the cluster version rises, or None if the nodes in `held_by` and `away` prevent that."""
     held_by: tuple[NodeId, ...] = ()
-    """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
+    """The nodes whose cluster.yml requires an operator to raise the version, in ascending order."""
     away: tuple[NodeId, ...] = ()
     """Fenced nodes, ascending: they may come back with an older release."""
 

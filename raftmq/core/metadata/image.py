@@ -117,8 +117,9 @@ class OperationRecord(events.OperationStarted):
 
 
 VACANT = StoreId(1)
-"""Stands for the missing disk of a node whose disk was given up. No real disk has this id: ids are random numbers below
-2**63."""
+"""The placeholder store id for a disk that was declared lost. No real disk has this id, because ids are random numbers
+below 2**63.
+"""
 
 
 def is_vacant(replica: ReplicaId) -> bool:
@@ -169,9 +170,9 @@ def _empty() -> Mapping[Any, Any]:
 class MetadataImage:
     """An immutable snapshot of the cluster metadata: nodes, topics, replica assignments and counters.
 
-    Invariants: `groups` indexes exactly the partitions of `topics`, and the fields from `topic_names` on follow from
-    those before them; every group id, topic id and producer id in use is lower than its `next_` counter; the counters
-    never fall.
+    Invariants: `groups` indexes exactly the partitions of `topics`, and the fields from `topic_names` on are derived
+    from the earlier fields; every group id, topic id and producer id in use is lower than its `next_` counter; the
+    counters never fall.
     """
 
     version: LogIndex = LogIndex(0)

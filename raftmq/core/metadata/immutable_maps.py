@@ -1,9 +1,9 @@
 """Immutable mappings that share structure with the mappings derived from them, and that track which keys changed.
 
 An image has thousands of topics and bindings, an event changes one of them, and every node replays every event. So a
-changed mapping shares the bulk of its entries with its parent, and keeps its changes in a small dictionary on top.
-These are merged into a new bulk when they reach about the square root of its size, or when the mapping is iterated.
-Keys have the same order as in a ``dict``.
+changed mapping shares a base dictionary with its parent, and keeps its changes in a small dictionary on top. The
+changes are merged into a new base when their number reaches about the square root of its size, or when the mapping is
+iterated. Keys have the same order as in a ``dict``.
 
 Code that follows images, such as replicas and routers, gets the keys that differ from the mapping it saw last, and
 processes only those.
@@ -18,8 +18,8 @@ KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 REMEMBERED = 1_000
-"""The number of consecutive changes whose keys a mapping remembers. Then the history restarts, and followers compare
-all entries once.
+"""The number of consecutive changes whose keys a mapping remembers. Then the history restarts, and readers of the
+mapping compare all entries once.
 """
 _ABSENT: Any = object()
 

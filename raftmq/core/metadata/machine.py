@@ -30,7 +30,7 @@ class MetadataMachine(StateMachine):
         super().__init__()
         self.image = MetadataImage()
         self._stored_image, self._stored_index = self.image, self.applied_index
-        """The image and the applied index that the rows taken so far amount to."""
+        """The image and the applied index that the rows taken so far represent."""
 
     @property
     def has_snapshots(self) -> bool:

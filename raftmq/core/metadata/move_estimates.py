@@ -36,7 +36,7 @@ class Outlook:
     size: Mapping[GroupId, int]
     """The bytes of a replica of each partition that moves."""
     duration_ms: int
-    """An estimate, from the size and the limit for snapshots."""
+    """An estimate from the replica sizes and the rate limit for snapshot transfers."""
     before: Mapping[NodeId, Share]
     after: Mapping[NodeId, Share]
 

@@ -4,7 +4,7 @@ uses these functions to decide whether an operation may begin, which replicas it
 As in ``topics``, the functions only return events, and an error names the field of the request. Facts that are not in
 the metadata image (which disk answers at an address, which replicas are in sync) are passed as arguments.
 
-**Disks that are given up**, when partitions that lost their majority are recovered without these disks:
+**Disks are declared lost** when partitions that lost their majority are recovered without them:
 
     node 2, disk a  ──>  removed: disk a          the disk is no member any more, and cannot come back
                          node 2: *vacant*         the node keeps its id, addresses and rack, and waits for a new disk
@@ -58,7 +58,9 @@ from raftmq.errors import (
 )
 
 MOVES_AT_ONCE = 3
-"""Replicas that an operation moves in parallel. Each move sends a whole log to a node that serves clients meanwhile."""
+"""The number of replicas that an operation moves in parallel. Each move sends a whole log to a node that is also
+serving clients.
+"""
 
 InSync = Mapping[GroupId, Collection[NodeId]]
 """For each group the nodes whose replicas are in sync, as reported by the group's leader. A group without a leader is
@@ -67,7 +69,7 @@ missing, or has no nodes."""
 _NO_GROUP, _NO_NODE = GroupId(0), NodeId(0)
 _PORT_MAX = 65_535
 NAME_SHOWN = 100
-"""Characters of a name from a request that an error repeats."""
+"""The maximum number of characters of a requested name that an error message quotes."""
 
 
 # -- beginning an operation ----------------------------------------------------------------------------------------
@@ -283,8 +285,8 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
 def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
     """Return the partitions with a replica that the operation still has to move, sorted by group.
 
-    They include partitions of which another operation is moving a replica to the node that this operation empties: that
-    replica is moved on after it has arrived.
+    They include partitions with a replica that another operation is moving to the node that this operation empties.
+    That replica is moved again after it has arrived.
     """
     if operation.kind is OperationKind.MOVE_REPLICA:
         found = image.partition(operation.group)

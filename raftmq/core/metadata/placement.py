@@ -351,7 +351,7 @@ def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozens
     )
     wanted = kept | {node.id for node in fit[: size - len(kept)]}
     if len(wanted) > len(voters) and len(wanted) % 2 == 0:
-        wanted = voters  # an even number tolerates no more failures than one voter less, and has one more that can fail
+        wanted = voters  # an even number of voters tolerates no more failures than one fewer
     if len(wanted) < min(VOTERS_LEAST, len(voters)):
         return voters, f"no live node can take over the controller's vote of node {min(lost)}"
     return wanted, ""

@@ -4,7 +4,7 @@ A queue group is a set of workers that consume a topic as a shared queue.
 
 The metadata holds a group's settings, once for all partitions. The log of each partition holds the delivery state of
 the partition's own records. When the settings change, the leader of each partition writes their new version to the
-partition's log (``replica.queueing``).
+partition's log (``replica.queues``).
 """
 
 from __future__ import annotations
@@ -61,8 +61,9 @@ class QueueGroupRecord(QueueGroupSet):
     version: int = 1
     """Grows by one whenever the settings are altered."""
     added_from: GroupId = _NONE
-    """Partitions whose Raft group has this number or a higher one were added to the topic after the queue group was
-    created: it begins at their first record, whatever its setting `start` says."""
+    """Partitions with this Raft group number or a higher one were added to the topic after the queue group was created.
+    The queue group reads them from their first record, regardless of its `start` setting.
+    """
 
 
 @frozen

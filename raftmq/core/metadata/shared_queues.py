@@ -133,7 +133,7 @@ def apply_shared_limits(
 def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Event]:
     """Delete a topic, or only the queue of `protocol` on it if the topic must be kept for other clients.
 
-    Without a protocol, the topic is deleted whoever uses it. Raises InvalidArgument, UnknownTopic, or
+    Without a protocol, the topic is deleted regardless of who uses it. Raises InvalidArgument, UnknownTopic, or
     PreconditionFailed if a Kafka client would delete a queue of another protocol.
     """
     if protocol not in ("", KAFKA, *PROTOCOL_GROUPS):

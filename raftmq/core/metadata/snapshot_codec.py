@@ -43,7 +43,7 @@ _Rows = list[tuple[bytes, bytes]]
 
 
 class Table(IntEnum):
-    """The kind of a stored metadata row, which is the first byte of its key. Never change or reuse a number."""
+    """The kind of a metadata row: the first byte of its key. The numbers are on disk, so never change or reuse one."""
 
     HEADER = 0
     NODES = 1
@@ -83,7 +83,9 @@ _SETTINGS: dict[type, tuple[Schema[Any], type[Message]]] = {
     QueueSettings: (QUEUE_GROUP_SETTINGS, storage_pb2.QueueGroupSet),
 }
 _SETTINGS_CACHED = 256
-"""Settings take longer to convert than the rest of a row, and most topics share theirs with many others."""
+"""The number of converted settings to cache. They take longer to convert than the rest of a row, and many topics have
+the same settings.
+"""
 
 
 # -- encoding ----------------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """The controller's logic for creating, altering and deleting topics.
 
 A *decision* is a function that takes the image and a request, and returns events. For a bad request, it raises an error
-that names the wrong field. No events mean that nothing needs to change.
+that names the wrong field. An empty list of events means that nothing needs to change.
 
 A decision itself changes nothing. The caller proposes the events as one log entry; when it is committed, every node
 replays it and so changes its image. A decision must see the effects of all earlier decisions. So the caller makes one
@@ -78,7 +78,7 @@ class CreateTopic:
     replication_factor: int = 0
     settings: TopicSettings = TopicSettings()
     queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
-    """Created with the topic: name and settings of each."""
+    """The name and settings of each queue group to create with the topic."""
     leader: int = 0
     """The node that should lead all partitions, if it may get replicas. 0 spreads the leaders."""
     assignments: Sequence[Sequence[int]] = ()
@@ -105,7 +105,7 @@ class AlterTopic:
     partitions: int | None = None
     """The new number of partitions. The request is rejected if the topic has more."""
     replication_factor: int | None = None
-    """Cannot be altered: the request is refused if the topic has another number."""
+    """The replication factor cannot be altered, so the request is rejected if this differs from the topic's."""
     expected_version: int = 0
     """The request is rejected unless the topic has this version. 0 accepts any version."""
     assignments: Sequence[Sequence[int]] = ()

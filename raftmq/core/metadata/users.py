@@ -1,8 +1,8 @@
 """Stores users, their password verifiers and their access keys in the cluster metadata. It does no I/O.
 
-The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
-appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
-backups. Of an access key it holds nothing secret: see ``raftmq.common.auth.access_keys``.
+The metadata holds password verifiers, from which no password can be recovered, and the secret with which nodes sign
+sessions. Neither appears in a ``repr``, so no log line, error or trace shows them. They are in the controller's log,
+and therefore in backups. The metadata holds no secret part of an access key: see ``raftmq.common.auth.access_keys``.
 """
 
 from __future__ import annotations
@@ -44,10 +44,11 @@ class UserSet:
 
     name: str
     version: int
-    """Counts the changes of all users, from 1. It is never reused: a user who was deleted and added again has another
-    version, so that old sessions stay invalid."""
+    """A counter over the changes of all users, starting at 1. It is never reused, so the old sessions of a user who was
+    deleted and added again stay invalid.
+    """
     verifiers: tuple[Verifier, ...]
-    """One for each mechanism."""
+    """One password verifier for each SCRAM mechanism."""
 
 
 @frozen
@@ -66,7 +67,7 @@ class ClusterSecretSet:
 
 @frozen
 class SealsRequired:
-    """From this time on, a record's sender and origin headers are trusted only with a valid HMAC seal.
+    """Records appended from this time on need a valid HMAC seal for their sender and origin headers to be trusted.
 
     This event occurs once. See ``records.header_seals``.
     """
@@ -90,7 +91,7 @@ class AccessKeyMade:
     key_id: str
     user: str
     seed: str
-    """The name of the seed from which its secret follows."""
+    """The name of the seed from which the key's secret is derived."""
     wall_ms: int
 
 

@@ -4,8 +4,8 @@
                                                ^
                                                └──restore── derived rows of an earlier run
 
-Every replica that has applied the same entries has the same state. No clock is read: both clocks come out of the
-entries, stamped by the leader. Records are never read here; they stay in the log.
+Every replica that has applied the same entries has the same state. The state machine reads no clock: the leader stamps
+each entry with a log tick and a wall-clock time. It never reads records either, which stay in the log.
 """
 
 from __future__ import annotations
@@ -269,8 +269,9 @@ class PartitionMachine(StateMachine):
     def _apply_batch(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
         """Apply a record batch: verify that the leader was right to accept it, and record it for deduplication.
 
-        A batch that should have been refused cannot be refused here: its offsets are given away, and a hole would be
-        left in the partition. It means that this replica's state and the leader's differ, so the partition stops.
+        A batch that the leader should have rejected cannot be rejected now, because its offsets are assigned and the
+        partition would have a gap. Such a batch means that this replica's state differs from the leader's, so the
+        partition stops.
         """
         batch = _read_batch(entry)
         now = Now(entry.log_tick, entry.wall_ms)

@@ -15,8 +15,8 @@ agree on it at every entry.
 As with producer sequences, the leader decides when it proposes a batch, using the applied table and its own uncommitted
 batches. Every replica asserts the same decision when it applies the batch.
 
-A batch may instead have an id for each record (``records.named``). Each of these is remembered in the same window, as a
-batch of one record. Their content is not compared: the first record with an id wins, and later ones are left out.
+A batch may instead have an id for each record (``records.record_ids``). Each of these is remembered in the same window,
+as a batch of one record. Their content is not compared: the first record with an id wins, and later ones are left out.
 
 A purge can make the partition forget the ids of the records before an offset, so that they may be sent again. Only that
 offset is stored, and the entries leave the window as usual. The ids of whole batches are not affected. The offset only
@@ -219,7 +219,7 @@ class MessageIdOverlay:
         self._next = 0
         """The number that follows the most recently proposed id."""
         self._floor = 0
-        """Numbers below it were forgotten under a window that has been replaced since."""
+        """Ids with a lower number expired under an earlier window, and stay forgotten."""
 
     def __len__(self) -> int:
         """Return the number of batches and windows that are proposed but not yet applied."""

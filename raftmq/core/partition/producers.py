@@ -14,8 +14,8 @@ Kafka batches differ in two ways from cluster version 13 on (`Sequencing`): thei
 that was forgotten may resume where it left off. The leader chooses the rules for each batch, and replicas assert the
 most permissive ones. These accept everything that the strict rules do, so older logs replay unchanged.
 
-A producer may have a transaction open: see ``transactions``. Its epoch then says which one, so a batch that comes late
-belongs to no later transaction.
+A producer may have an open transaction (see ``transactions``). Its epoch then identifies that transaction, so a late
+batch cannot join a later one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ if TYPE_CHECKING:
     from raftmq.core.partition.message_ids import NamedBatch
 
 WINDOW = 64
-"""Batches remembered per producer: more than a client may have in flight, so that any retry finds its original."""
+"""The number of batches remembered per producer. It covers all that a client may have in flight, so that every retry
+finds its original.
+"""
 
 EXPIRY_MS = 24 * 60 * 60 * 1000
 """A producer is forgotten after this much log time without a batch. It must exceed every client's delivery timeout, so
@@ -92,8 +94,9 @@ class BatchMetadata:
     wall_ms: WallMs
     term: Term
     encoded: bytes = field(repr=False)
-    """This batch as a part of a serialised ProducerRow. Kept because a row holds 64 of them and one is new: parts of a
-    protobuf message may be joined, and joining costs a fraction of serialising."""
+    """This batch, serialised as a part of a ProducerRow. It is cached because a row holds 64 batches of which only one
+    is new, and concatenating protobuf parts is much cheaper than serialising them.
+    """
 
     @classmethod
     def of(cls, batch: SentBatch, placement: LogPosition) -> BatchMetadata:
@@ -334,8 +337,8 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
 class ProducerTable:
     """The applied state of a partition's producers. Each expires `expiry_ms` of log time after its last batch.
 
-    The number of producers is not capped: forgetting one early would turn its retry into a duplicate. ``len`` is there
-    for a caller that refuses new ones in time.
+    The number of producers is not capped, because forgetting one early could store its retry twice. A caller can use
+    ``len`` to reject new producers before there are too many.
     """
 
     def __init__(self, expiry_ms: int = EXPIRY_MS, rows: Iterable[tuple[ProducerId, ProducerState]] = ()) -> None:
@@ -387,14 +390,15 @@ class ProducerTable:
 class ProducerOverlay:
     """The leader's view of its producers: the applied `table`, and on top of it the leader's own uncommitted batches.
 
-    A leader decides on a batch before the batches ahead of it are committed. The overlay holds what those will make of
-    the table when they are applied, so that decisions come out as if they had been. The caller's contract:
+    A leader decides on a batch before the earlier batches are committed. The overlay holds the producer states that
+    those batches will produce, so that each decision is the same as if they had been applied. The caller must follow
+    these rules:
 
-    - ``decide`` only while leading, and only once everything before the own term is applied to `table`.
-    - ``note`` every batch that is proposed, in log order, with the same log tick that it was decided with and that its
-      entry carries: a producer may expire between two ticks.
-    - ``applied`` after the table was given an entry.
-    - Each leadership has an overlay of its own, because uncommitted entries may be overwritten when it ends.
+    - Call ``decide`` only while leading, and only after all entries of earlier terms are applied to `table`.
+    - Call ``note`` for every proposed batch, in log order. Use the same log tick for the decision, the note and the
+      entry, because a producer may expire between two ticks.
+    - Call ``applied`` after an entry has been applied to the table.
+    - Create a new overlay for each term as leader, because uncommitted entries may be overwritten when it ends.
     """
 
     def __init__(self, table: ProducerTable) -> None:

@@ -1,7 +1,7 @@
 """Transactions within one partition: the last stable offset, and the aborted records that consumers skip.
 
-A transaction is *open* here from its first batch on. Its end is a record of its own, the *marker*, which the
-coordinator has the leader append once the transaction is decided::
+A transaction is *open* in a partition from its first batch on. It ends with a control record, the *marker*, which the
+leader appends at the coordinator's request once the outcome is decided::
 
     offsets   | plain | T1 | plain | T2 | T1: committed | plain | T2: aborted | plain |
     readers   `- read -' ^ while T1 is open, they end here        `- T2 is left out
@@ -10,7 +10,7 @@ Readers stop at the *last stable offset*, where the first open transaction begin
 nothing that was read is ever retracted. It never falls, because a transaction begins at the end of the log and a marker
 can only advance it. The markers determine which batches were aborted, so all replicas skip the same ones.
 
-Which transactions are open is a part of what the partition knows of their producers (``producers.ProducerState``).
+The state of each producer (``producers.ProducerState``) records whether it has an open transaction.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ class Transactions:
         self.began: Offset | None = None
         """The first offset that ever belonged to a transaction. If it is None, readers have nothing to skip."""
         self._open: dict[ProducerId, Offset] = {}
-        """Where each open one begins, if it has records. Ascending, as a transaction begins at the end of the log."""
+        """The first offset of each open transaction that has records. The order is ascending, because a transaction
+        begins at the end of the log.
+        """
         self._aborted: list[Aborted] = []
         """The aborted transactions, in order of marker offset."""
 

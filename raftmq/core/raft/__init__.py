@@ -1,8 +1,8 @@
 """Consensus for one group of replicas: Raft, as a library without IO.
 
-Nothing in this package reads a clock, opens a file, sends a byte, starts a thread or draws a random number of
-its own. Time is an argument (monotonic milliseconds), randomness is an argument, and what is to be done comes out
-as values. So a whole cluster runs in one process from one seed, and every rule of the paper is a test.
+This package does no I/O, reads no clock, starts no thread and has no random generator of its own. The caller, which is
+called the *host*, passes in the time (monotonic milliseconds) and the randomness, and gets the work to do as return
+values. A whole cluster can therefore run in one process from one seed, and every rule of the paper has a test.
 
     messages, time, proposals                         Ready: entries to write, messages to send,
               |                                              what is committed, reads that are confirmed
@@ -15,18 +15,20 @@ as values. So a whole cluster runs in one process from one seed, and every rule 
     |                                   progress.py                  log_terms.py   membership.py     |
     +-------------------------------------------------------------------------------------------------+
 
-**The log is not here.** The core knows the *term* of every entry, as a few runs, and nothing else of it. It hands
-new entries through once, in a Ready, and later orders "send 17 to 40 to this member"; the host fills the order
-from its cache or disk. The core therefore never waits for a read, and costs the same whatever an entry weighs.
+**The host stores the log.** The core knows only the *term* of each entry, stored as a few runs of equal terms. It
+passes new entries to the host once, in a Ready, and later issues orders such as "send entries 17 to 40 to this member",
+which the host fills from its cache or disk. The core therefore never waits for a read, and its cost does not depend on
+the size of an entry.
 
-**Two kinds of messages.** ``Ready.send_now`` may leave while the disk is busy; ``Ready.send_after_persist`` speaks
-for something (a vote, an acknowledgement) that must be durable first. A leader's appends are of the first kind:
-its own disk is one voter among others, and counts when ``persisted`` says so.
+**There are two kinds of messages.** ``Ready.send_now`` may be sent while the disk write is in progress.
+``Ready.send_after_persist`` holds votes and acknowledgements, which depend on state that must be durable first. A
+leader's appends are of the first kind: its own disk is one voter among others, and counts once the host calls
+``persisted``.
 
-**The caller's contract** is in ``node.py``. In short: take Readies in order, write each one atomically, send what
-waited for it only when it is durable, hand its mark back once, apply what is committed, and never go on after a
-failed write.
+**The host's contract** is in ``node.py``. In short: take Readies in order, write each one atomically, send the messages
+that depend on it only when it is durable, report each write to ``persisted`` once, apply committed entries, and never
+continue after a failed write.
 
-**Departures from the paper**, and what was tried and dropped, are in the README beside this file, with the
-checklist that the tests follow.
+**Differences from the paper** and rejected alternatives are in the README beside this file, with the checklist that the
+tests follow.
 """

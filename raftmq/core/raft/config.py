@@ -21,12 +21,13 @@ class RaftConfig:
     by its own round (``read_index``), not by a lease. So a leader with a longer timeout than the replicas that replaced
     it serves nothing stale; it only learns later that it was replaced.
 
-    *A live leader is kept* by the followers that still wait for it. A follower with a shorter timeout asks for
-    pre-votes first, and a majority that still hears the leader refuses, each by its own timeout. That changes no term.
+    *A live leader stays in office* as long as a majority has not timed out on it. A follower with a shorter timeout
+    requests pre-votes first, and the voters that still hear the leader reject them, each according to its own timeout.
+    No term changes.
 
-    *A dead leader is replaced* within twice the greatest timeout in a majority, and timeouts have a ceiling: a replica
-    refuses votes for the leader's sake only for one timeout after it last heard from it. Whatever waits for a leader to
-    step down waits for that leader's timeout, which has the same ceiling.
+    *A dead leader is replaced* within twice the longest timeout in a majority, and timeouts have an upper limit. A
+    replica rejects vote requests for only one timeout after it last heard from the leader. Anything that waits for a
+    leader to step down waits for that leader's timeout, which has the same limit.
 
     ``group_heartbeats``: when False, the host tracks liveness per node and reports it through the ``last_contact``
     function given to ``RaftNode``. The group itself then sends only what it must (read rounds and retries).

@@ -7,8 +7,8 @@ Roles decide, and change this state through the methods below, each of which kee
     truncate       never at or below the commit index; configurations are rolled back
     commit_to      the commit index never falls, never passes the end of the log
 
-The outbox is what the next ``Ready`` is made of. Every method that adds to it, or that changes the hard state, role,
-leader or suspicion, also sets ``has_output``, so the host learns in one step whether there is a Ready to take.
+The outbox collects the contents of the next ``Ready``. Every method that adds to it, or that changes the hard state,
+role, leader or suspect flag, also sets ``has_output``, so the host can check one flag to see whether there is a Ready.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Core:
         """The term and the ``admission`` number of the last InstallSnapshot."""
         self.outbox = PendingReady()
         self.has_output = False
-        """Whether the next Ready has work, or reports another hard state, role, leader or suspicion."""
+        """Whether the next Ready has work, or reports a change of the hard state, role, leader or suspect flag."""
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
@@ -134,7 +134,7 @@ class Core:
     def set_term(self, term: Term, vote: ReplicaId | None = None) -> None:
         """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
-        self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
+        self.merge_leader_contact()  # the timer counts from the last contact, so read it first
         self.hard_state, self.term = HardState(term, vote), term
         self.leader = None
         self.outbox.send_after_persist = tuple(
@@ -235,7 +235,7 @@ class Core:
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
         """Return whether the snapshot would advance this replica.
 
-        If the log holds its last entry, committing suffices.
+        If the log has the snapshot's last entry, it is enough to advance the commit index.
         """
         return meta.index > self.commit_index and not self.log.matches(meta.index, meta.term)
 

@@ -117,8 +117,8 @@ class Follower(RoleBehaviour):
         core.snapshot_ordered_in = (message.term, message.admission)
         if core.wants_snapshot(meta):
             core.order_snapshot(core.completed(meta))
-            # What is committed here is in the leader's log too. If that reaches back so far after all (a snapshot was
-            # installed, and the message about it was lost), appends will do.
+            # The entries that this replica has committed are in the leader's log too. If the leader still has them (a
+            # snapshot was installed, but the reply was lost), it can continue with appends.
             self._reply(message, core.commit_index)
             return
         if meta.index > core.commit_index:

@@ -5,28 +5,29 @@ It has no other use.
 Raft cannot tell a lost majority from one that is cut off. The operator who orders the recovery can, and takes
 responsibility for it. There are two steps, and the first must be durable before the second:
 
-    1.  every replica that is left *stands back* in a new term above all that any of them knows: it is suspect from
-        then on, neither votes nor stands, and takes nothing from a leader of an older term
-    2.  the one with the most complete log *leads alone* in that very term: it appends a configuration in which it is
-        the only voter, and the others that are left learn
+    1.  Every surviving replica calls ``stand_back``, and enters a new term that is higher than any survivor knows. It
+        is suspect from then on: it neither votes nor campaigns, and accepts nothing from a leader of an older term.
+    2.  The survivor with the most complete log calls ``lead_alone`` in that same term. It appends a configuration in
+        which it is the only voter, and the other survivors are learners.
 
-**Nothing that was committed and is still held by a replica is lost.** The most complete log is the one with the highest
-last term, and the longest of those. Let an entry be committed in term t, and be held by a replica that is left, whose
-last term is then at least t. If the chosen log ends in a higher term u, then its prefix is that of the leader of u, who
-had every entry that was committed before u (Leader Completeness), and so has the chosen one. If it ends in the same
-term, both are prefixes of one leader's log, and the chosen one is the longer. What the chosen log has beyond the old
-commit index becomes committed: it may have been acknowledged.
+**No committed entry that a survivor still holds is lost.** The most complete log is the longest of those with the
+highest last term. Suppose that an entry was committed in term t and a survivor holds it, so that the survivor's last
+term is at least t. If the chosen log ends in a higher term u, it is a prefix of the log of the leader of u, which had
+every entry committed before u (Leader Completeness), so the chosen log has the entry too. If both logs end in the same
+term, they are prefixes of one leader's log, and the chosen one is the longer. The chosen log's entries beyond the old
+commit index become committed, because they may have been acknowledged.
 
-**One history goes on.** In step 1 each replica enters the new term at most once, and step 2 is refused anywhere but in
-that term, and after any replica has led in it: so at most one leads. The terms of a recovery are an *era* of their own,
-with a part for each node, so that even two recoveries that knew nothing of each other have no term in common. The
-others that are left can form no other majority: not among themselves, nor with lost ones that come back, because a
-suspect gives no vote until it has verified its log up to an entry that a leader of the new term, or a later one, has
-committed. From then on its log ends in the new era, and it refuses its vote to any log that does not. What they held
-and the chosen one did not is overwritten: by the above it was not committed.
+**Only one history continues.** In step 1, each replica enters the new term at most once. Step 2 is rejected in any
+other term, and after any replica has led in that term, so there is at most one leader. Each recovery starts a new range
+of terms, an *era*, with a separate part for each node, so that even two independent recoveries have no term in common.
+The other survivors cannot form another majority, either among themselves or with lost replicas that return, because a
+suspect replica does not vote until it has verified its log up to an entry that a leader of the new term, or a later
+one, has committed. From then on its log ends in the new era, and it votes for no candidate whose log does not. Entries
+that the other survivors held and the chosen one did not are overwritten. As shown above, they were not committed.
 
-**What this cannot prevent** is that lost replicas, which were a majority, come back together where none of the others
-reaches them. They know nothing of all this, and go on as before. The operator has to see that they do not.
+**This cannot prevent a split brain** if the lost replicas, which were a majority, restart together where no survivor
+can reach them. They are unaware of the recovery, and continue as before. The operator must make sure that this does not
+happen.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class ForcedReconfiguration:
     def stand_back(self, term: Term, now: Tick) -> None:
         """Prepare for a forced recovery (step 1) by entering `term` as a suspect follower, which does not vote.
 
-        Raises MembershipRefused if this replica knows of it or of a later term.
+        Raises MembershipRefused if this replica's term is already `term` or higher.
         """
         core = self._core
         core.advance_clock(now)

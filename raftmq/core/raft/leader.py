@@ -29,10 +29,10 @@ class _Round:
 class ReadRounds:
     """Tracks the heartbeat rounds that confirm linearizable reads (Raft, section 8; dissertation, section 6.4).
 
-    A leader may have been deposed without knowing it, so before it answers it must hear from a quorum *after* the
-    request came in. Requests wait for the next round; a round is a number in a heartbeat, and a member that answers
-    number n has thereby confirmed every round up to n. Numbers only rise within a term and answers carry the term, so
-    an answer to an older round, to a retry, or from another term can never confirm a newer request.
+    A leader may have been deposed without knowing it, so before it serves a read it must hear from a quorum *after* the
+    request arrived. Requests wait for the next round. Each heartbeat carries a round number, and a member that replies
+    to round n confirms every round up to n. Round numbers only increase within a term, and replies carry the term, so a
+    reply to an older round, to a retry, or from another term can never confirm a newer request.
 
     No round starts before an entry of the leader's own term is committed, because until then its commit index may be
     behind what an earlier leader has acknowledged.
@@ -95,7 +95,7 @@ class Leader(RoleBehaviour):
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
         self.has_appends = False
-        """Something may have become available from ``next_append`` since the host last found append targets."""
+        """Whether ``next_append`` may have something new since the host last found append targets."""
         self._transfer_until = core.now
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
@@ -286,12 +286,12 @@ class Leader(RoleBehaviour):
         if progress is None or (reply.match_index > core.log.last and not reply.rejected):
             return
         if reply.admission != progress.admission:
-            return  # from a replica with the same id that was removed since
+            return  # the reply is from a removed replica that had the same id
         progress.heard(core.now)
         progress.reported(reply.suspect)
         self.has_appends = True
         if reply.rejected:
-            # Back to where the logs may agree: both sides skip whole terms at once (end of section 5.3).
+            # Go back to the last index at which the logs may agree. Both sides skip whole terms (end of section 5.3).
             agreed = reply.match_index
             if agreed >= core.log.start:
                 agreed, _ = core.log.conflict_hint(agreed, reply.hint_term)

@@ -107,9 +107,9 @@ class LogTerms:
         """Return the largest index up to `index`, with its term, where a log with `term` at `index` may still agree
         with this one.
 
-        Terms never fall along a log, so the other log has nothing above `term` at or below `index`: wherever
-        this log has a higher term there, the two differ, and whole runs are skipped at once (Raft, end of
-        section 5.3). What is before ``start`` is committed, so the search ends at ``start - 1``.
+        Terms never decrease along a log, so the other log has no term above `term` at or below `index`. Wherever this
+        log has a higher term in that range, the two differ, so whole runs can be skipped (Raft, end of section 5.3).
+        Entries before ``start`` are committed, so the search ends at ``start - 1``.
         """
         at = min(index, self.last)
         run = bisect_right(self._firsts, at) - 1
@@ -127,7 +127,7 @@ class _Mark:
     term: Term
     index: LogIndex
     durable_to: LogIndex
-    """The index that the mark vouches for. Invariant: it is <= index, and no truncation has touched it since."""
+    """The index up to which this write makes the log durable. It is at most `index`, and truncations lower it."""
     count: int = 1
     """The number of consecutive Readies with this mark. Counting keeps an idle group from accumulating marks."""
 
@@ -135,26 +135,26 @@ class _Mark:
 class Durability:
     """Tracks how much of this replica's log is on disk, as the caller reports asynchronous writes as complete.
 
-    Every Ready is handed out with a mark: the term it was issued in and the last index of the log after it. When its
-    batch is durable the mark comes back. By then the log may have changed:
+    Every Ready has a *persistence mark*: the term in which it was issued, and the last log index after it. The host
+    reports the mark when the Ready's batch is durable. By then the log may have changed:
 
         Ready A   term 3, entries ..10         mark (3, 10)   written, sync in progress
         truncate from 8, append 8' 9' 10'                     by another leader
         mark (3, 10) comes back                               10 is durable; 10' is not
 
-    Taking the mark at its word would call 10' durable, and a leader that counts itself (or a checker that trusts it)
-    would be wrong. Comparing the term at the index is not enough either: a later leader may bring back an entry with
-    the very index and term that were cut before (A, B, A), which is in the log but not yet on disk again. So the marks
-    in flight are kept, and a truncation lowers every one of them. A mark then claims exactly what has been in the log,
-    untouched, ever since it was issued.
+    Trusting the mark would treat 10' as durable, and a leader that counts its own disk (or a checker that trusts it)
+    would be wrong. Comparing the term at that index is not enough either: a later leader may restore an entry with the
+    same index and term as a truncated one (the ABA problem), which is then in the log but not yet on disk again. So
+    this class keeps the marks in flight, and a truncation lowers all of them. A mark then covers exactly the entries
+    that have stayed in the log since it was issued.
 
-    Marks come back in the order of the Readies, and two of them may look alike: (3, 10) before the truncation and (3,
-    10) after it. So each one counts, even that of a Ready with nothing to write, and a returning mark matches the
-    oldest equal one. A host that does not return the marks of such Readies must withdraw them. Otherwise an older mark
-    than the intended one may match, which claims less, and an idle replica would believe that until the next entry. A
-    mark that is not in flight says nothing new and is ignored.
+    Marks are reported in the order of the Readies, and two of them may be equal, such as (3, 10) before a truncation
+    and (3, 10) after it. So every mark is counted, even that of a Ready with nothing to write, and a reported mark
+    matches the oldest equal one. A host that does not report the marks of such Readies must withdraw them. Otherwise a
+    later report may match an older mark, which covers less, and an idle replica would underestimate its durable index
+    until the next entry. A mark that is not in flight is ignored.
 
-    `index` is the persisted index and `term` the newest durable term, according to the marks that came back.
+    `index` is the persisted index and `term` the newest durable term, according to the marks reported so far.
     """
 
     __slots__ = ("_in_flight", "index", "term")

@@ -4,14 +4,14 @@
     stable --(anything else)--> joint --(leave, which the leader proposes automatically)--> stable
 
 A configuration is in force from the moment it is appended, committed or not (dissertation, section 4.1); when its entry
-is truncated, the one before holds again. A change may begin only when the previous one is committed and the leader has
-committed an entry of its own term: without the latter, single-server changes proposed by two leaders in turn can give
-two disjoint majorities.
+is truncated, the previous one applies again. A change may begin only when the previous one is committed and the leader
+has committed an entry of its own term: without the latter, single-server changes proposed by two leaders in turn can
+give two disjoint majorities.
 
 Quorums, over numbers and over votes, are simple or joint majorities (Raft, section 6).
 
-A joint configuration decides only what both of its halves decide. An empty half decides nothing; ``outgoing`` is empty
-exactly when a configuration is not joint, and then there is one half.
+A joint configuration needs a majority in both of its halves. An empty set of voters never has a majority. ``outgoing``
+is empty exactly when the configuration is not joint, and then there is only one half.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ def _half_result(voters: frozenset[ReplicaId], votes: Mapping[ReplicaId, bool]) 
 def first_step(current: Membership, target: Membership) -> Membership:
     """Return the configuration to append next in order to get from `current` to `target`.
 
-    It is `target` itself when at most one voter is added or removed: any majority of the one then meets any
-    majority of the other. Else it is the joint configuration of both. Raises MembershipRefused.
+    This is `target` itself if at most one voter is added or removed, because any majority of the old voters then
+    overlaps any majority of the new ones. Otherwise it is the joint configuration of both. Raises MembershipRefused.
     """
     if current.is_joint:
         raise MembershipRefused("a membership change is in progress: the joint configuration must end first")
@@ -91,7 +91,7 @@ def first_step(current: Membership, target: Membership) -> Membership:
     if len(current.voters ^ target.voters) <= 1:
         return target
     if target.learners & current.voters:
-        # A joint entry has no place to remember who is to become a learner when it is left.
+        # A joint configuration cannot record which voters should become learners when it ends.
         raise MembershipRefused(
             "demoting a voter to a learner must be a separate membership change, not part of a joint one"
         )

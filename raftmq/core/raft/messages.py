@@ -33,8 +33,8 @@ class Message:
 class RequestVote(Message):
     """Asks for a vote in ``term``. A pre-vote asks about the term the sender *would* take, and changes nothing.
 
-    ``transfer`` marks the one kind of request that may bypass vote stickiness: the sender was told by the
-    leader to take over.
+    ``transfer`` is set if the leader told the sender to take over. Only such a request may be granted while the voter
+    still hears from a live leader.
     """
 
     last_index: LogIndex
@@ -122,11 +122,11 @@ class TimeoutNow(Message):
 class AppendOrder:
     """Tells the caller which log entries to read in order to build an ``AppendEntries``. It is not itself a message.
 
-    The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most ``max_bytes``
-    of them unless a single one is larger), and passes them to ``RaftNode.sent``, which checks them against the log and
-    returns the message. An empty range (``last == first - 1``) is a message without entries: a probe, or a new commit
-    index. An order is only good in the pass it was taken in, and while ``term`` is the node's term and ``first`` is not
-    below the log start.
+    The host reads the entries from ``first`` to ``last`` and passes them to ``RaftNode.sent``, which checks them
+    against the log and returns the message. It may read fewer: at least one if ``first <= last``, and at most
+    ``max_bytes`` unless a single entry is larger. An empty range (``last == first - 1``) gives a message without
+    entries, which is a probe or carries a new commit index. An order is valid only in the pass in which it was taken,
+    and only while ``term`` is the node's term and ``first`` is not below the log start.
     """
 
     target: ReplicaId
@@ -149,7 +149,7 @@ class ReadGrant:
 
 @frozen
 class Ready:
-    """The output of one Raft step, such as state to persist and messages to send, in the order to handle it.
+    """The state to persist and messages to send since the last Ready, in the order in which to handle them.
 
     See ``RaftNode`` for the contract.
     """
@@ -178,6 +178,6 @@ class Ready:
     leader: ReplicaId | None
     term: Term
     suspect: bool
-    """Whether the replica is suspect. When this changes to False, the host must persist the change."""
+    """Whether the replica is suspected of having lost log entries. The host must persist a change to False."""
     persist_mark: LogIndex
-    """The last index of the log after this Ready: to be handed back by ``persisted(term, persist_mark)``."""
+    """The last log index after this Ready. The host passes it to ``persisted(term, persist_mark)`` after the write."""

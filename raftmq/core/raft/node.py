@@ -12,8 +12,8 @@ The caller's contract, in order. After any call below that may have changed some
     ``persisted(ready.term, ready.persist_mark)``, in the order of the Readies;
 5.  applies entries up to ``commit_index`` in log order, each exactly once, and calls ``applied``.
 
-It must never send a message of ``send_after_persist`` early, never apply what is not committed, never lose a
-Ready, and never go on after a failed write: it ends the process instead.
+The host must never send a message in ``send_after_persist`` early, apply an uncommitted entry, or lose a Ready. After a
+failed write, it must end the process.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def _entries_fit(message: AppendEntries) -> bool:
 class Transitions:
     """Switches between roles. Only this class knows all roles, so that they need not know each other.
 
-    Each of these replaces ``core.role``: a role must do nothing more after it called one.
+    Each method replaces ``core.role``, so a role must do nothing more after it has called one.
     """
 
     def __init__(self, core: Core) -> None:
@@ -446,8 +446,8 @@ class RaftNode(ForcedReconfiguration):
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Return the replicas whose liveness is all that the next timer checks, or [] if the timer has other work.
 
-        All of them have a ``last_contact`` of `since` or later. As long as that contact never gets an election timeout
-        old, ``tick`` is not needed before the next input.
+        All of them have a ``last_contact`` of `since` or later. As long as that contact stays more recent than one
+        election timeout, ``tick`` is not needed before the next input.
         """
         return self._core.role.idle_while_alive(since)
 
@@ -478,7 +478,7 @@ class RaftNode(ForcedReconfiguration):
         """The number of messages dropped as forged since the start, for a term that no correct cluster can reach."""
         return self._core.terms_refused
 
-    # cheap views, which the host reads in every round
+    # Cheap read-only views, which the host reads in every pass.
     @property
     def term(self) -> Term:
         return self._core.term

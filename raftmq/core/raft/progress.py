@@ -8,17 +8,17 @@
       +-----------------------------------------------------------------------+
                             reply reaches the snapshot
 
-PROBE       where the logs agree is not known: one message at a time, then wait for its answer. The first one
+PROBE       The match point is unknown, so the leader sends one message and waits for the reply. The first one
             carries entries; when it stays unanswered the repetitions are empty, and come after two, four and eight
             times the wait, up to an election timeout, so that a dead member costs little.
-REPLICATE   optimistic: messages follow each other without waiting, as long as the window has room, in messages
+REPLICATE   The leader pipelines messages without waiting for replies, while the window has room, in messages
             and in bytes (dissertation, section 10.2.1). Silence does not show that they were lost: on a slow link
             they are still in flight. So when the window stalls, the leader sends an empty append behind them. A member
             that has them all accepts it, which also replaces lost replies. Any other member rejects it, and only then
             are entries sent again.
-SNAPSHOT    nothing is appended until the member says that it holds the snapshot; the order is repeated.
+SNAPSHOT    Nothing is appended until the member reports that it has the snapshot. InstallSnapshot is repeated.
 
-A message may be lost without a trace, so each state has a moment at which it tries again (``retry_at``).
+Any message may be lost, so each state has a retransmission time (``retry_at``).
 """
 
 from __future__ import annotations
@@ -87,13 +87,13 @@ class Progress:
     _unanswered: int = 0
     """The number of consecutive unanswered probes (PROBE) or loss checks (REPLICATE)."""
     _is_loss_check_due: bool = False
-    """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
+    """In REPLICATE, whether the window has stalled, so that one more append must be sent even if it is full."""
     _notified_at: Tick = Tick(0)
     _notify_due: Tick | None = None
     """In REPLICATE, the tick until which a new commit index waits for entries to carry it, or None if it does not."""
     _entries_sent_at: Tick = Tick(0)
     _moved_at: Tick = Tick(0)
-    """REPLICATE: when the window was last empty, last got shorter, or was last checked for a loss."""
+    """In REPLICATE, when the window was last empty, last shrank, or was last checked for lost messages."""
 
     # -- questions -----------------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class Progress:
     def committed(self, now: Tick) -> None:
         """Schedule a message that tells the member about a new commit index.
 
-        It costs nothing with the next entries, but a round trip on its own.
+        Sending the index with the next entries is free, whereas sending it alone costs a round trip.
 
         A producer that waits for each acknowledgement sends its next record after about the commit latency of the last
         one, so the new index waits for twice that. It thus waits longer in a slow cluster, which extra messages would

@@ -88,8 +88,8 @@ class HardState:
 class Entry:
     """A Raft log entry as the consensus core sees it: its index, term and other metadata, and an opaque payload.
 
-    ``size`` is what the entry costs in a frame, in bytes; windows are counted in it.
-    ``membership`` is set exactly for ``EntryKind.MEMBERSHIP``.
+    ``size`` is the entry's size in a network frame, in bytes, which counts against the in-flight window. ``membership``
+    is set if and only if the kind is ``EntryKind.MEMBERSHIP``.
     """
 
     index: LogIndex

@@ -1,9 +1,9 @@
 """Elections: answering requests for votes, which is the same in every role, and the two candidate roles.
 
-A vote is refused outright while this replica knows a live leader: one that was heard within the minimum election
-timeout (dissertation, sections 4.2.3 and 6.4). Neither a replica that was cut off, nor one that was removed and does
-not know it, can then depose a working leader. Only the leader's own order to take over gets past that. A leader is its
-own live leader: if its quorum were gone it would have stepped down.
+A replica rejects vote requests while it knows a live leader, which is one that it has heard from within the minimum
+election timeout (dissertation, sections 4.2.3 and 6.4). So neither a replica that was cut off nor one that is unaware
+of its removal can depose a working leader. Only a leadership transfer bypasses this rule. A leader counts itself as
+live, because it would have stepped down if it had lost its quorum.
 
 A candidate first asks whether it could win (pre-vote), and only then stands for election (Raft, section 5.2).
 """

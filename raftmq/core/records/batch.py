@@ -1,8 +1,9 @@
 """Record batches, which clients build, the broker validates and consumers decode.
 
-A batch is a header message beside ``bytes records``, a serialised ``RecordSet`` that may be compressed. The CRC covers
-exactly those bytes. On its way to the log the broker reads the header and checks the CRC; what lies in the log is
-``CheckedBatch.header_bytes`` (always with a CRC) and ``CheckedBatch.payload``, byte for byte what the client sent.
+A batch consists of a header message and ``bytes records``, a serialised ``RecordSet`` that may be compressed. The CRC
+covers exactly those bytes. Before it appends a batch, the broker reads the header and checks the CRC. The log stores
+``CheckedBatch.header_bytes``, which always has a CRC, and ``CheckedBatch.payload``, which is byte for byte what the
+client sent.
 
 A key maps to one of 16,384 fixed hash slots, and slots are assigned to partitions in equal ranges.
 
@@ -42,7 +43,7 @@ VERDICTS_VERSION = 2
 TRANSACTION_VERSION = 3
 """The version of a transactional batch and of a transaction marker."""
 RECORD_IDS_VERSION = 4
-"""The version of a batch with an id for each record. The ids follow its header too (``records.named``)."""
+"""The version of a batch with an id for each record. The ids follow its header too (``records.record_ids``)."""
 _APPENDIX_TAG = b"\xa2\x06"
 """The tag of the length-delimited field 100, which holds what follows a header."""
 
@@ -61,9 +62,9 @@ COUNT_MAX = 2**20
 HEADER_BYTES_MAX = 1024
 """The maximum size of a serialised BatchHeader, which every scan of the log reads."""
 MESSAGE_ID_BYTES_MAX = 256
-"""Longest message id in UTF-8: the log and every replica's memory hold it."""
+"""The maximum length of a message id in UTF-8 bytes. The log and every replica's memory hold these ids."""
 RECORD_BYTES_MIN = 2
-"""An empty record in a RecordSet: its tag and its length."""
+"""The size of an empty record in a RecordSet, which is its tag and its length."""
 
 PRODUCER_ID_MAX = 2**63 - 1
 PRODUCER_EPOCH_MAX = 2**31 - 1
@@ -102,7 +103,7 @@ class CheckedBatch:
     header_bytes: bytes
     """Serialised ``BatchHeader``, with the CRC set."""
     payload: bytes
-    """``RecordBatch.records`` as it came."""
+    """The bytes of ``RecordBatch.records``, exactly as they arrived."""
     count: int
     crc: int
     """CRC-32C of `payload`."""
@@ -146,7 +147,7 @@ def make_batch(
 ) -> types_pb2.RecordBatch:
     """Build a batch of `records` with its CRC, compressed with `codec` unless that would make it larger.
 
-    Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit.
+    Raises InvalidArgument if a record exceeds a limit, naming it under `field`, as in ``records[3].priority``.
     """
     if not 1 <= len(records) <= COUNT_MAX:
         raise InvalidArgument(f"a batch must have 1 to {COUNT_MAX} records, not {len(records)}", field=field)
@@ -187,10 +188,10 @@ def decode_records(header: types_pb2.BatchHeader, payload: bytes) -> list[types_
 def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[types_pb2.Record]:
     """Decode the records of a batch lazily: each record object, the most expensive part, is built on access.
 
-    Inflates no more than the header declares, and no more than RAW_SIZE_MAX.
+    It decompresses no more bytes than the header declares, and never more than RAW_SIZE_MAX.
 
-    Raises Unimplemented for a codec that this version cannot undo, CorruptBatch where `payload` is not what `header`
-    says. The CRC is the caller's to check, which knows whether that has been done.
+    Raises Unimplemented for a codec that this version does not support, and CorruptBatch if `payload` does not match
+    `header`. The caller must check the CRC, because only it knows whether that has been done already.
     """
     return open_record_set(header, payload)[0].records
 
@@ -355,7 +356,7 @@ def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
     try:
         joined = columns_pb2.RecordColumns.FromString(raw).records
     except DecodeError:
-        return False  # a field of a later version, under a number that this one knows
+        return False  # a newer version's field has a number that this version also uses
     if joined.offset_delta or joined.deliver_at_ms or joined.expires_at_ms or joined.priority:
         return False
     if (times := joined.timestamp_ms[:]) and (min(times) < 0 or max(times) > TIMESTAMP_MAX_MS):
@@ -518,7 +519,7 @@ def _stored_header(header: types_pb2.BatchHeader, crc: int, path: str) -> bytes:
         stored.crc32c = crc
         header = stored
     header_bytes = header.SerializeToString()
-    # Fields of a later version are kept for those who understand them, but may not bloat the log's headers.
+    # Header fields of a newer version are kept for readers that understand them, but their size is limited.
     if len(header_bytes) > HEADER_BYTES_MAX:
         raise InvalidArgument(
             f"the batch header has {len(header_bytes)} bytes, but the limit is {HEADER_BYTES_MAX}", field=path
@@ -532,7 +533,7 @@ def _in_range(value: int, low: int, high: int, field: str) -> None:
 
 
 HASH_SLOTS = 16_384
-"""Number of slots; also the largest number of partitions that keys can be assigned to. Frozen."""
+"""The number of hash slots, which is also the maximum number of partitions for keyed records. It must never change."""
 
 
 def slot_of(key: bytes) -> int:

@@ -107,7 +107,7 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
 def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
     """Parse the columns from `raw`, the bytes that `record_set` was parsed from."""
     if record_set.ByteSize() != len(raw):
-        # A field may occur several times in a record, and the last one counts. Protobuf never writes that, and in the
-        # joined columns each occurrence would be taken for another record's.
+        # A field may occur several times in a record, and the last one counts. Protobuf encoders never write that, but
+        # in the joined columns each extra occurrence would be mistaken for another record's.
         raw = record_set.SerializeToString()
     return columns_pb2.RecordColumns.FromString(raw).records

@@ -14,7 +14,7 @@ from raftmq.errors import CorruptBatch, InvalidArgument, Unimplemented
 from raftmq.v1 import types_pb2
 
 RAW_SIZE_MAX = 64 * 1024 * 1024
-"""Largest RecordSet in bytes before compression: what a consumer must be ready to hold."""
+"""The maximum uncompressed size of a RecordSet in bytes, which a consumer must be able to hold in memory."""
 
 BLOCKS_MAX = 65_536
 """The maximum number of blocks in a frame. Compressors fill blocks of 64 KiB or more, or end one at each flush. Walking
@@ -80,8 +80,8 @@ def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> No
 def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
     """Decompress `payload` to exactly `raw_size` bytes, using little more memory than that.
 
-    Raises Unimplemented for a codec of a later version, CorruptBatch where `payload` is anything else than one whole
-    frame of that size.
+    Raises Unimplemented for a codec of a newer version, and CorruptBatch unless `payload` is exactly one frame of that
+    size.
     """
     if codec not in _KNOWN:
         raise Unimplemented(f"records compressed with {codec_name(codec)} cannot be read by this version")

@@ -37,7 +37,7 @@ from raftmq.core.raft.types import EntryKind
 FORMAT = 1
 CHAIN_BYTES = 8
 CHAIN_START = bytes(CHAIN_BYTES)
-"""The chain before the first entry of a log."""
+"""The chain hash before the first entry of a log."""
 
 _FIXED = struct.Struct(">BBHQQQIQQIII")
 _CRC = struct.Struct(">I")
@@ -155,7 +155,7 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
 
     To scan headers only, pass ``payload=None``, which gives an empty payload.
 
-    Raises CorruptEntry when a length, a checksum or a number does not fit.
+    Raises CorruptEntry if a length, a checksum or a number is invalid.
     """
     if len(row) < _INLINE_AT + _CRC.size:
         raise CorruptEntry(

@@ -2,13 +2,13 @@
 
 The broker stores batches without opening them, so any producer can write any header. A node that vouches for a header
 therefore adds a seal: an HMAC of the record's key, value and headers under the cluster's secret. A node that reads the
-record believes the header only if the seal is valid.
+record trusts the header only if the seal is valid.
 
 - Each kind of seal is valid only under its own name. A client that gets one kind on a record of its choice cannot use
   it as another kind.
 - A seal covers the content and not the position, so it survives dead-lettering. A user who can read a sealed record can
   write an exact copy of it, but cannot change it.
-- Records from before seals were required have none, and are believed. Their append time identifies them, and only a
+- Records from before seals were required have none, and are trusted. Their append time identifies them, and only a
   partition leader can set that.
 """
 

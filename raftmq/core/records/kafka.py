@@ -1,13 +1,13 @@
 """Converts between Kafka's record batches (message format 2) and batches in the log.
 
-A batch goes into the log as it came. Kafka's checksum covers everything from the attributes on, and exactly these bytes
-are the entry's payload: so one CRC-32C serves both, and whoever reads the batch back needs only the 21 bytes before.
+A Kafka batch is stored as it arrived. Kafka's checksum covers everything from the attributes on, and exactly these
+bytes are the entry's payload. So one CRC-32C serves both formats, and a reader has to rebuild only the first 21 bytes.
 
     base offset  length  leader epoch  magic  CRC │ attributes  last offset delta  timestamps  producer  count  records
     rebuilt from the entry when it is read        │ payload: kept as it came, compressed or not
 
-Records of batches that came over gRPC are re-encoded for Kafka's clients, and those of Kafka's batches become a
-``RecordSet`` for everybody else (`record_set`).
+Batches that arrived over gRPC are re-encoded for Kafka clients, and Kafka batches are converted to a ``RecordSet`` for
+all other clients (`record_set`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PREFIX = struct.Struct(">qiibI")
 """Base offset, length of what follows it, leader epoch, magic, CRC."""
 PREFIX_BYTES = _PREFIX.size
 _LENGTH_FROM = 12
-"""The length counts the bytes from here on."""
+"""A batch's length field counts the bytes from this position on."""
 _FIXED = struct.Struct(">hiqqqhii")
 """Attributes, last offset delta, first and highest timestamp, producer id and epoch, first sequence, count."""
 
@@ -47,7 +47,7 @@ SEQUENCES = 2**31
 NO_TIMESTAMP = -1
 
 _SNAPPY_FRAMES = b"\x82SNAPPY\0"
-"""Java's clients put blocks of snappy behind this and two version numbers, each block with its length before it."""
+"""The magic bytes of the Java client's snappy framing. Two version numbers follow, then length-prefixed blocks."""
 _SNAPPY_FRAMES_FROM = 16
 
 
@@ -135,9 +135,9 @@ def check_payload(header: types_pb2.BatchHeader, payload: bytes, field: str) -> 
 
 
 _MARKER_KEY = struct.Struct(">hh")
-"""Version, and 0: aborted, 1: committed."""
+"""The key of a control record: its version, and 0 for an abort or 1 for a commit."""
 _MARKER_VALUE = struct.Struct(">hi")
-"""Version, and the coordinator's epoch."""
+"""The value of a control record: its version and the coordinator's epoch."""
 
 
 def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int, *, commit: bool) -> bytes:
@@ -154,8 +154,8 @@ def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int
 def length(payload: bytes) -> int:
     """Return the value of the length field of the Kafka batch that has this stored payload.
 
-    Kafka's limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a batch that
-    fits there fits here.
+    Kafka's default limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a
+    batch that fits Kafka's limit also fits raftmq's.
     """
     return len(payload) + PREFIX_BYTES - _LENGTH_FROM
 

@@ -1,12 +1,13 @@
 """Encodes and checks protobuf's wire format directly, where generated code is too slow or could use too much memory.
 
-*Writing.* A producer of hundreds of thousands of records a second would spend most of its time on making messages that
-live for a moment. A plain record is four numbers and two runs of bytes, so ``encode_record`` writes it directly.
+*Writing.* A producer that sends hundreds of thousands of records per second would spend most of its time creating
+short-lived protobuf objects. A plain record is only four numbers and two byte strings, so ``encode_record`` writes it
+directly.
 
-*Reading.* Parsed, an empty record or header takes fifty times the two bytes that it takes on the wire: 16 MiB of them
-are 800 MiB, and seconds of the event loop. So the elements of a large input are counted before it is parsed, by walking
-over its tags and lengths. The walk ends with the first element too many, and steps over bytes and texts, so that a
-batch, however large, costs a handful of steps.
+*Reading.* An empty record or header takes two bytes on the wire, but fifty times as much once it is parsed. So 16 MiB
+of them would take 800 MiB of memory and block the event loop for seconds. The elements of a large input are therefore
+counted before it is parsed, by scanning its tags and lengths. The scan stops as soon as the limit is exceeded, and
+skips over byte strings and text, so a batch of any size costs only a few steps.
 """
 
 from __future__ import annotations
@@ -58,8 +59,9 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 # -- writing a record ------------------------------------------------------------------------------------------------
 
 _RECORDS, _KEY, _VALUE, _HEADERS, _TIMESTAMP = b"\x0a", b"\x0a", b"\x12", b"\x1a", b"\x20"
-"""Tags of ``RecordSet.records`` and of the fields of ``Record``: number and wire type, as in the proto file. Name and
-value of a ``Header`` have those of key and value."""
+"""The tags (field number and wire type) of ``RecordSet.records`` and of the fields of ``Record``. A ``Header``'s name
+and value have the same tags as a record's key and value.
+"""
 RECORD_HEADERS_MAX = 256
 """The maximum number of headers on a record."""
 HEADER_NAME_BYTES_MAX = 256
@@ -162,12 +164,12 @@ def check_element_count(raw: bytes, count: int) -> None:
 
     It also raises if there are very many elements and the number of records is not `count`.
 
-    No record or header begins without its tag, though the tag's byte may be anything else as well. So those bytes are
-    counted first, with the speed of C, and only where there are too many of them the fields are walked over.
+    Every record and header begins with its tag byte, although that byte may also occur elsewhere. So the occurrences of
+    those bytes are counted first, which is fast in C, and the fields are scanned only if there are too many.
     """
     if len(raw) <= 2 * ELEMENTS_MAX:
         return
-    # A tag may be written longer than it has to be: then its first byte has _MORE set.
+    # A tag may be encoded with more bytes than necessary. Its first byte then has _MORE set.
     if sum(raw.count(first | more) for first in (_RECORD, _HEADER) for more in (0, _MORE)) <= ELEMENTS_MAX:
         return
     try:
@@ -217,7 +219,7 @@ def _count_elements(raw: bytes, count: int) -> None:
 FIELDS_MAX = 100_000
 """The maximum number of fields in a request, counting those of each record and header."""
 UNCOUNTED_BYTES = FIELDS_MAX
-"""A request up to this size is parsed as it is: nothing that is counted has less than a byte."""
+"""A request up to this size is parsed without counting, because every field takes at least one byte."""
 
 _NUMBERS = frozenset(
     kind
@@ -226,7 +228,7 @@ _NUMBERS = frozenset(
 )
 
 Field = tuple[str, "Descriptor | None", bool]
-"""Name, its message where that is to be walked over too, and whether it is a list of packed numbers."""
+"""A field's name, its message type if that must be scanned too, and whether it is a list of packed numbers."""
 
 
 class _TooManyFields(Exception):

@@ -1,6 +1,6 @@
 """Batches with a deduplication id for each record. A leader appends only the records whose ids are new.
 
-The ids stand behind the batch's header in the log, so that replicas remember them without looking into the records.
+The ids are stored after the batch's header in the log, so that replicas can remember them without parsing the records.
 """
 
 from __future__ import annotations

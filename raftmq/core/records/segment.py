@@ -227,7 +227,7 @@ class SparseBatch:
     end: Offset
     count: int
     wall_ms: int
-    """When its first record was appended; the others were in the same second."""
+    """The append time of the first record. The others were appended in the same second."""
     header: bytes
     payload: bytes
     is_sparse: bool = True

@@ -21,13 +21,13 @@ class StateKind(IntEnum):
     """
 
     APPLIED = 1
-    """How far the log is applied, and the numbers that go with it. One row, empty key."""
+    """The applied index and the offsets and clocks that belong to it. There is one row, with an empty key."""
     PRODUCER = 2
     """One row per producer; the key is its id, 8 bytes big-endian."""
     MESSAGE_ID = 3
     """One row per message id that is remembered; the key is its number, 8 bytes big-endian."""
     ABORTED = 4
-    """One row per transaction that was aborted; the key is the offset of its end, 8 bytes big-endian."""
+    """One row per aborted transaction; the key is the offset of its marker, 8 bytes big-endian."""
     CONSUMER_GROUP = 16
     """One row per consumer group; the key is its name."""
     COMMITTED_OFFSET = 17
@@ -39,13 +39,15 @@ class StateKind(IntEnum):
     TRANSACTION = 19
     """One row per transactional id; the key is the id."""
     QUEUE_GROUP = 20
-    """One row per queue group; the key of it and of all of its rows begins with its number, 8 bytes big-endian."""
+    """One row per queue group. This key, and those of the group's other rows, begin with its number, 8 bytes
+    big-endian.
+    """
     QUEUE_OPEN = 21
     """One row per page of offsets that are open in a group; the number of the page follows."""
     QUEUE_LEASE = 22
     """One row per lease; its number follows."""
     QUEUE_RECORDS = 23
-    """One row per page of records of which a group knows something; the number of the page follows."""
+    """One row per page of record attributes in a group; the number of the page follows."""
     QUEUE_PARKED = 24
     """One row per parked record; its offset follows."""
     QUEUE_PROCESSED = 25
@@ -73,8 +75,8 @@ MessageT = TypeVar("MessageT", bound=Message)
 class PoisonEntry(Exception):
     """A committed log entry cannot be applied, so every replica of its Raft group stops at that entry.
 
-    Skipping it would let replicas drift apart: one that understands the entry applies it, one that does not goes on
-    without. The message says what is wrong. The state is as it was before the entry.
+    Skipping the entry would make replicas diverge, because those that understand it would apply it and the others would
+    not. The message says what is wrong. The entry has not changed the state.
     """
 
 
@@ -90,10 +92,10 @@ class StateMachine:
     def __init__(self) -> None:
         self.applied_index = LogIndex(0)
         self.next_offset = Offset(0)
-        """The offset that the next record gets. 0 where the log holds no records; so is `log_start_offset`."""
+        """The offset that the next record gets. It and `log_start_offset` are 0 in a log that holds no records."""
         self.log_start_offset = Offset(0)
         self.raft_start = LogIndex(1)
-        """First entry that a replica may still have to get by an append, or that holds records which can be read."""
+        """The first entry that is still needed, because a replica may not have it yet or it holds readable records."""
         self.log_tick = 0
         """Milliseconds during which the group has had a leader so far."""
         self.wall_ms = WallMs(0)

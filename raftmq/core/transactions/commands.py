@@ -19,7 +19,7 @@ from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
 VERSION = 1
 NUMBERED_VERSION = 2
-"""The version of commands about an end that has a number, or is to get one."""
+"""The version of commands that end a transaction with a numbered marker, or that request one."""
 
 
 @frozen

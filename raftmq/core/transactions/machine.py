@@ -38,7 +38,7 @@ class TransactionsMachine(StateMachine):
         self.transactions: dict[str, Transaction] = {}
         """The transactions, keyed by transactional id."""
         self.unsettled: dict[str, None] = {}
-        """The ids whose transaction is open or has participants that do not know its end yet, oldest first."""
+        """The ids whose transaction is open, or has participants that have not confirmed its outcome, oldest first."""
         self._dirty: set[str] = set()
         self._taken_index = LogIndex(0)
 

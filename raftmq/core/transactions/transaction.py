@@ -6,8 +6,8 @@ The participants are partitions and consumer groups. ``end`` is the commit point
 takes effect anywhere. After it, all or nothing does, and the participants only have to be notified. The producer and
 the coordinator may crash at any moment, and this state is all that a new coordinator has to continue from.
 
-Each end moves the producer to the next epoch, and so does taking over the id. The coordinator and the participants
-reject requests with an earlier epoch, which fences a zombie producer.
+Each commit or abort (an *end*) moves the producer to the next epoch, and so does taking over the id. The coordinator
+and the participants reject requests with an earlier epoch, which fences a zombie producer.
 
 Every function here returns the next state, or raises the error that rejects the change and changes nothing.
 """
@@ -95,7 +95,7 @@ class Transaction:
     groups: frozenset[str] = frozenset()
     """The consumer groups that are enlisted in the transaction."""
     started_tick: int = 0
-    """When the open, or last, transaction began; log tick."""
+    """The log tick at which the open transaction, or else the last one, began."""
     started_ms: int = 0
     used_tick: int = 0
     """Log tick of the last change."""
@@ -138,7 +138,8 @@ def take_over(
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     producer_id, epoch = _after(known.producer_id, known.epoch, new_id)
     if not goes_on:
-        # A former producer that repeats its last end must not learn the new identity, or it would continue under it.
+        # A fenced producer that repeats its last commit or abort must not learn the new epoch, or it would continue
+        # with it.
         last = None if expected is None else End(known.producer_id, known.epoch, False, epoch)
     return replace(
         known, producer_id=producer_id, epoch=epoch, timeout_ms=timeout_ms, state=State.EMPTY, used_tick=now.log_tick,

@@ -230,8 +230,8 @@ class Cancel:
 class Drop:
     """Drop records from a group that exceeds its depth limit.
 
-    This takes the enqueued records before `below` and those at `offsets`, unless they are leased or delayed. The result
-    is Overflowed.
+    This affects the enqueued records before `below` and those at `offsets`, unless they are leased or delayed. The
+    result is Overflowed.
     """
 
     group: QueueId
@@ -245,7 +245,9 @@ class Cause(IntEnum):
     EXPIRED = 1
     """The records are older than the group allows. Leased ones expire when they return, and redriven ones never do."""
     OVERFLOWED = 2
-    """The group is too deep. Only the newest ready and waiting records stay, within ``keep`` and ``keep_bytes``."""
+    """The group exceeds its depth limit. Only the newest ready and waiting records stay, within ``keep`` and
+    ``keep_bytes``.
+    """
     PURGED = 3
 
 
@@ -337,7 +339,7 @@ class RejectReason(IntEnum):
     NOT_WAITING = 5
     NOT_NEEDED = 6
     FENCED = 7
-    """The transaction has ended, or the one before it has not yet."""
+    """The transaction has already ended, or the previous transaction has not ended yet."""
 
 
 @frozen
@@ -360,7 +362,7 @@ class Granted:
     """Log tick at which the lease ends."""
     offsets: Sequence[int]
     again: Mapping[int, tuple[int, int]]
-    """(attempt, failures) of records that were delivered before."""
+    """The (attempt, failures) of each record that was delivered before, by offset."""
     wall_ms: int = 0
     """The wall-clock time of the grant, or 0 if the group does not record delivery times."""
     first_ms: Mapping[int, int] = field(default_factory=dict)
@@ -382,7 +384,7 @@ class Status(IntEnum):
     DUPLICATE = 2
     """This lease already settled the record in the same way, or a late ack found it closed. Nothing changed."""
     LEASE_EXPIRED = 3
-    """The lease has ended, is unknown, or has settled it otherwise before. Nothing was done."""
+    """The lease has ended, is unknown, or has already settled the record in another way. Nothing changed."""
     PARKED = 4
     """The record was parked instead of requeued, because it has failed or was delivered too often."""
     DROPPED = 5

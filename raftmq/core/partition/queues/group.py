@@ -54,7 +54,7 @@ class QueueCounter(IntEnum):
     OVERFLOWED = 13
     """Records closed or parked because the group exceeded its depth limit. Counted since cluster version 5."""
     HIDDEN = 14
-    """Offsets since the group's start at which there is no message. Since cluster version 10."""
+    """Offsets without a message: transaction markers and aborted records. Counted since cluster version 10."""
     PURGED = 15
     """Records removed by a purge. Since cluster version 11."""
 
@@ -110,9 +110,10 @@ class QueueGroup:
         self.closed = 0
         """The number of closed offsets in [start, frontier)."""
         self.expired_below = 0
-        """Records before this offset are older than the group allows. The log's times never go back, so one number says
-        it of any number of records; the leader, which can read those times, raises it. Scheduled records are exempt,
-        and expire by way of `aging`."""
+        """Records before this offset have exceeded the group's time to live. Log timestamps never decrease, so one
+        offset covers any number of records. The leader, which can read the timestamps, raises it. Scheduled records are
+        exempt, and expire through `aging`.
+        """
         self.next_lease = LeaseId(1)
         self.counters = [0] * len(QueueCounter)
         self.drain = TokenBucket()
@@ -496,7 +497,7 @@ class QueueGroup:
             self._offer(offset, now)
 
     def _promote(self, key: int, now: Now) -> None:
-        """Make the first record of a key ready or delayed, unless earlier records of that key are still in flight."""
+        """Make the first record of a key ready or delayed, unless it must wait for leased records of that key."""
         if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):

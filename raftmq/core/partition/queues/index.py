@@ -171,7 +171,7 @@ class _Lanes(OffsetsByHash):
     def __init__(self) -> None:
         super().__init__()
         self._order: list[int] = []
-        """Lanes, ascending; some of them may be empty by now."""
+        """The lanes in ascending order. Some of them may have become empty."""
 
     def add(self, number: int, offset: int) -> None:
         if number not in self:
@@ -275,7 +275,7 @@ class Schedule:
         """The first timer that was due but did not fire in the last `pass_time`, or None if there was none."""
         self._holds = holds
         self._pages: dict[int, list[int]] = {}
-        """Heaps of times and places in the page, packed into one number each."""
+        """A heap of timers for each page. Each timer packs its time and its position in the page into one integer."""
         self._first: list[Moment] = []
         """A heap of the first timer of each page. It also contains outdated items."""
 

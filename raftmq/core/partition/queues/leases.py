@@ -1,16 +1,16 @@
 """Leases, which track the records that each worker has in flight, and the rate limiter and circuit breaker.
 
-One lease is one grant. Its state is a few masks with a bit for each of its records, so that settling all of a hundred
-records takes a few operations.
+Each grant creates one lease. Its state is a few bitmasks with one bit per record, so settling a hundred records takes
+only a few operations.
 
 A settled lease is kept until its deadline, or until there are SETTLED_MAX: a worker that missed the response and
 settles again gets DUPLICATE instead of LEASE_EXPIRED.
 
-Records that a transaction is to decide on move into a lease of their own, which belongs to its producer and has no
-deadline. The lease that they were in remembers them as settled.
+Records that are acknowledged in a transaction move into a separate lease, which belongs to the transaction's producer
+and has no deadline. Their original lease remembers them as settled.
 
-A record that gets a deadline of its own moves into a lease of its own, too. Its token still names the lease that
-granted it, the *origin*, and is the only one that it has: no op can name the new lease.
+A record that gets its own deadline also moves into a separate lease. Its only token still names the lease that granted
+it, the *origin*, so no op can name the new lease.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Leases:
     def __init__(self) -> None:
         self._leases: dict[LeaseId, Lease] = {}
         self._workers: dict[str, str] = {}
-        """Each name is in memory once, however many leases it has."""
+        """The interned worker names, so that each is in memory once however many leases the worker has."""
         # Heaps. Outdated items are skipped when they come to the top.
         self._ends: list[tuple[int, LeaseId]] = []
         """(deadline, number) of every lease."""
@@ -180,7 +180,7 @@ class Leases:
         self.holders = Counter[str]()
         """The number of leases with outstanding records per worker. Workers with none are left out."""
         self.moved: dict[LeaseId, dict[int, LeaseId]] = {}
-        """Leases of records with a deadline of their own, by origin and offset."""
+        """The leases of records that have their own deadline, by original lease and offset."""
         self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
         """Leases that end with a producer's transaction."""
         self.reserved_records = Counter[ProducerId]()
@@ -337,8 +337,9 @@ def to_bytes(mask: int) -> bytes:
 
 
 _RECORD = 1000
-"""Tokens that a record costs. A rate of n records a second adds n tokens a millisecond. Where several partitions share
-the rate, a record costs as many times more in each."""
+"""The number of tokens that one record costs. A rate of n records per second adds n tokens per millisecond. If k
+partitions share the rate, a record costs k times as much in each.
+"""
 BURST_MS = 100
 """The bucket keeps the unused tokens of at most this many milliseconds."""
 

@@ -65,11 +65,13 @@ class Queues:
         self.held = HeldRecords()
         self._changed: set[QueueId] = set()
         self._gone: dict[tuple[StateKind, bytes], None] = {}
-        """Rows of groups that were removed, nearly in order: a million of them are much cheaper to sort so."""
+        """The row keys of removed groups. They are kept nearly in order, which makes a million of them much cheaper to
+        sort.
+        """
         self._due: Due | None = None
         """The cached result of `due`, or None if it must be recomputed."""
         self._now = Now(0, 0)
-        """The stamps of the newest entry."""
+        """The timestamps of the newest entry."""
 
     def __bool__(self) -> bool:
         return bool(self.groups)
@@ -208,7 +210,7 @@ class Queues:
         Records that were never leased are skipped, unless they are held outside the log. The result is never past a
         record that a queue needs and that is not held.
 
-        Records that a group does not know yet, scheduled ones among them, are only taken if `makes_room` is set.
+        Records that a group has not enqueued yet, including scheduled ones, are removed only if `makes_room` is set.
         """
         needed = self.needed_from()
         below: int = wanted if needed is None else min(wanted, needed)

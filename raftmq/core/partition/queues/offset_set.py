@@ -1,7 +1,7 @@
 """Sets of offsets, stored as paged bitmaps.
 
-A page is one integer of 4,096 bits, so a run of neighbours is set, cleared or found with one operation, and a million
-offsets take 125 KB however they are distributed::
+A page is one integer of 4,096 bits, so a run of consecutive offsets is set, cleared or found with one operation, and a
+million offsets take 125 KB however they are distributed::
 
     page 0                     page 1                     page 3        pages without an offset are not there
     [1111111100001111...]      [0000000000000001...]      [...]
@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 SHIFT = 12
 WIDTH = 1 << SHIFT
-"""Offsets in a page."""
+"""The number of offsets in a page."""
 _LAST = WIDTH - 1
 
 
@@ -27,7 +27,7 @@ class OffsetSet:
     def __init__(self) -> None:
         self._pages: dict[int, int] = {}
         self._order: list[int] = []
-        """Numbers of the pages that are there, ascending."""
+        """The numbers of the non-empty pages, in ascending order."""
         self._count = 0
 
     def __len__(self) -> int:

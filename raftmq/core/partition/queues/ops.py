@@ -24,7 +24,9 @@ TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
 """The reasons for parking a record that do not come from a worker's failure."""
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
-"""Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
+"""The maximum numbers of enqueued records that one sweep closes and parks. Never change them: all replicas must stop at
+the same record.
+"""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
 _INDEXED_BY = attrgetter("ordering", "is_fair", "early_key_retries")
 """The settings that decide which records are ready."""
@@ -267,7 +269,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
             taken |= 1 << position
             status = Status.OK
         elif position is not None and (taken >> position & 1 or lease.is_settled(position, RESERVED)):
-            # If it was reserved in a transaction that was aborted, somebody else may have it by now.
+            # If the record was reserved in a transaction that aborted, another worker may have leased it since.
             mine = mine or {at for other in group.leases.reserved(op.producer_id) for at in other.offsets}
             status = Status.DUPLICATE if taken >> position & 1 or offset in mine else status
         statuses.append(status)

@@ -21,7 +21,7 @@ from raftmq.internal.v1 import queues_pb2
 
 SHIFT = 8
 WIDTH = 1 << SHIFT
-"""Records in a page."""
+"""The number of records in a page."""
 _LAST = WIDTH - 1
 _BYTES = {"Q": 8, "I": 4, "B": 1}
 
@@ -85,7 +85,7 @@ class Records:
         self.failures = Column("I")
         self.redrives = Column("B")
         self.changed: set[int] = set()
-        """Pages that are not as they were stored."""
+        """The pages that have changed since they were stored."""
         self._columns = {
             "keys": self.keys,
             "lanes": self.lanes,
@@ -258,7 +258,7 @@ class ProcessedKeys:
 
     def __init__(self, total: int = 0) -> None:
         self.total = total
-        """Keys ever remembered: the number that the next one gets."""
+        """The number of keys ever remembered, which is also the number that the next key gets."""
         self._known: dict[bytes, Processed] = {}
         self._order: deque[bytes] = deque()
         self.changed: dict[int, bytes | None] = {}

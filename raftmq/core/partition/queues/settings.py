@@ -9,7 +9,7 @@ from raftmq.common.protobuf import from_message, to_fields
 from raftmq.internal.v1 import queues_pb2
 
 RULES, TIMED_RULES, DUE_RULES = 6, 12, 13
-"""Cluster versions that brought other rules by which partitions decide; see `QueueSettings.rules`."""
+"""The cluster versions that changed the delivery rules. See `QueueSettings.rules`."""
 
 
 class Ordering(IntEnum):
@@ -57,7 +57,7 @@ class QueueSettings:
     """The number of failures after which a record is parked or dropped. 0 means no limit."""
     at_end: AtEnd = AtEnd.PARK
     backoff_first_ms: int = 1000
-    """How long a record that failed is kept back after its first failure, at most `backoff_max_ms`."""
+    """The retry delay after a record's first failure. It is at most `backoff_max_ms`."""
     backoff_factor_percent: int = 200
     """Each further failure sets the delay to this percentage of the previous one."""
     backoff_max_ms: int = 10 * 60 * 1000

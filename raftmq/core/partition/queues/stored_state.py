@@ -1,7 +1,7 @@
 """Encodes the state of queue groups as key-value rows in the ``state`` column family, and restores it from them.
 
-Every key begins with the group's number. A row is a function of the group's state, not of when rows were taken: what is
-stored of a replica can be compared with what a replay gives.
+Every key begins with the group's number. A row depends only on the group's state, not on when the rows were taken, so a
+replica's stored rows can be compared with the result of a replay.
 
 | Kind | Then | Value |
 |---|---|---|
