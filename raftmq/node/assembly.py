@@ -450,7 +450,8 @@ class NodeCore(ReplicaEvents):
 
     @property
     def missing(self) -> str:
-        """Describe which nodes are down and what to do about it, while this node knows of no controller leader."""
+        """Describe which nodes are unreachable and what to do about it, while this node knows of no controller
+        leader."""
         return self._discovery.missing
 
     def start(self) -> None:
@@ -492,7 +493,7 @@ class NodeCore(ReplicaEvents):
             return
         self.epochs.on_frame(peer, frame)
         if self._boots.get(peer.node) != peer.boot:
-            # The peer has just come up, so this node's links to it need not wait out their pause.
+            # The peer has just come up, so this node's links to it can reconnect without their backoff.
             self._boots[peer.node] = peer.boot
             self._links.redial_now(peer.node)
 
@@ -540,7 +541,7 @@ class NodeCore(ReplicaEvents):
         if self._started:
             self._unused.progressed(replica)
         if replica.id == CONTROLLER_GROUP and not self._image_due and self._started:
-            # Not inside the pump, because following the image creates and removes groups.
+            # Defer this until the replicas' round is over, because applying the metadata creates and removes groups.
             self._image_due = True
             asyncio.get_running_loop().call_soon(self._follow_image)
 

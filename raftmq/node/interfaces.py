@@ -73,7 +73,7 @@ class ReplicaRow:
     continue the snapshot, and drops this generation at its start."""
     damaged: Generation | None = None
     """The replica's former generation, which was found damaged; the replica was then rebuilt. It is kept until the
-    replica is no longer suspect, as the replica has all entries again then."""
+    replica is no longer suspect, which means that it has all entries again."""
     kind: TopicKind = TopicKind.RECORDS
     """Selects the state machine that the log is applied to."""
 
@@ -196,7 +196,8 @@ class LostTail:
     """Records that this disk once lost synced writes, which may have included replica metadata. The record is
     permanent, whereas a replica is marked as suspect only for a while.
 
-    A replica of a group up to ``group`` that has no row on this disk may have voted: create it suspect, in ``term``.
+    If a Raft group with an id up to ``group`` has no replica on this disk, a lost replica may have voted in it. A new
+    replica of that group must therefore be created as suspect, in ``term``.
     """
 
     group: GroupId
@@ -387,7 +388,7 @@ class NodeHeartbeat:
     wall_ms: int = 0
     """The sender's wall clock, or 0 if it was not sent."""
     is_leaving: bool = False
-    """The sender is about to stop."""
+    """Whether the sender is about to stop."""
     downgrade_window_ms: int = 0
     """How long the sender wants the cluster version unchanged after an upgrade. 0 means until an operator raises it."""
     lateness_ms: int = 0

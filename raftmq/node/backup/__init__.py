@@ -1,18 +1,18 @@
 """Backups of a running cluster, and new clusters restored from backups.
 
-``files``                 the files of a backup: one for each partition, the metadata log, and last a manifest
+``files``                 the file formats: one file per partition, the metadata log, and a manifest
 ``job``                   reads the data from a running cluster, checks it and writes the backup
-``transaction_order``     orders the steps of a transactional producer across all logs: pure
-``consistent_cut``        finds the index in each log at which all transactions are whole: pure
+``transaction_order``     orders the steps of a transactional producer across all logs (no I/O)
+``consistent_cut``        finds the index in each log at which all transactions are complete (no I/O)
 ``offline``               reads the data from the disk of one stopped node instead
 ``contents``              reads a backup and checks that it is complete
-``restore_plan``          derives the new cluster's metadata from the old cluster's: pure
+``restore_plan``          derives the new cluster's metadata from the old cluster's (no I/O)
 ``transaction_outcomes``  decides which of the transactions that are open in a backup are committed
 ``fixups``                ends open transactions and removes group members in the restored logs
 ``restoring``             writes data directories for the nodes of the new cluster, while they are stopped
 
     running cluster ── raftmq.v1.Backup ───> job ────> files ──> contents ──> restoring ──> data directories
-                                                                     planning ──┘
+                                                                 restore_plan ──┘
 
 **Order and consistency.** First the backup reads the states of all partitions within a short time: the end of the log,
 producers, message ids, queues. Then it copies each log up to the end recorded in the state. This may take long, but log

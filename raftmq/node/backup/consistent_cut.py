@@ -7,7 +7,7 @@ the backup reads the *tail* of each log, the entries after its state, and keeps 
 1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``transaction_order``).
 2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
    markers that made them readable. A chain of transactional programs therefore still processes each record once.
-3. If the cut contains the record that dead letters were copied, it contains the copies.
+3. If the cut contains an entry that marks dead letters as copied, it contains the copies.
 
 **Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that all
 writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided one,
@@ -27,7 +27,7 @@ committed before an entry of the cut, so the cut never passes T, however busy th
 beyond T, and the second one confirms the result. More rounds are needed only if a state has to be read again, or if
 rule 3 moves the cut of a dead-letter topic that takes part in transactions.
 
-This module does no IO.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class Tail:
         self.key, self.stage, self.machine = key, stage, machine
         self.start = self.cut = machine.applied_index
         self.steps = deque[_LoggedStep]()
-        """The steps that the cut has not taken in yet, by index. Those of the state have the index `start`."""
+        """The steps that are not in the cut yet, ordered by index. Steps from the state snapshot have the index
+        `start`."""
         self.writes: dict[tuple[ProducerId, Participant], list[_LoggedStep]] = {}
         """The WROTE steps whose number is still a lower bound."""
         self.offsets = deque[tuple[LogIndex, TopicPartition, int]]()
@@ -148,7 +149,7 @@ class Tail:
         machine.apply(entry)
         for producer_id, old in before.items():
             state = machine.producers.get(producer_id, entry.log_tick)
-            if state is not None and state is not old:  # A rejected request is no step, however late it comes.
+            if state is not None and state is not old:  # A rejected request never counts as a step.
                 self._note(producer_id, partition_step(state), self.key)
         if machine.last_stable_offset > self.stable[-1][0]:
             self.stable.append((machine.last_stable_offset, entry.index))

@@ -240,7 +240,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
 
 
 def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
-    """Yield all log entries that the backup holds for a partition. Raises DamagedBackup."""
+    """Yield a partition's log entries up to the backup's end point (the cut). Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
             yield from part.entries

@@ -2,7 +2,7 @@
 
 ::
 
-    <backup>/              mode 0700: all records of the cluster lie in it
+    <backup>/              mode 0700, because it holds all of the cluster's records
       manifest.json        lists the files, with a checksum of each file and of the manifest, and the partitions that
                            could not be read. Written last: without a manifest, the backup was interrupted and cannot
                            be used
@@ -57,7 +57,7 @@ _HEADER = struct.Struct(">4sH")
 _FRAME = struct.Struct(">II")
 _MAGIC = b"RMQB"
 FRAME_BYTES_MAX = 256 * 1024 * 1024
-"""Far more than the length of any part: a greater length means that the file is damaged."""
+"""Maximum frame length. No valid part comes close to it, so a longer frame means that the file is damaged."""
 _DIGEST_BYTES = 16
 
 

@@ -8,8 +8,8 @@ If the cluster uses transactions, the backup also reads the entries that follow 
 found a consistent cut. It does so right after the states, while these tails are short, and again if a state was read
 again.
 
-A partition that cannot be read, as its disks are lost or damaged, does not prevent the backup of the others. The
-manifest names it.
+If a partition cannot be read because its disks are lost or damaged, the other partitions are still backed up, and the
+manifest lists it as missing.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class _PartitionTask:
     is_counted: bool = False
     """Whether `BackupProgress.done` includes the partition."""
     is_gone: bool = False
-    """The topic was deleted during the backup, or the disk that is backed up has nothing of the partition."""
+    """Whether the topic was deleted during the backup, or the source disk has no replica of the partition."""
     problem: str = ""
     """Why the partition could not be read. It is empty if it was read, or not tried yet."""
 

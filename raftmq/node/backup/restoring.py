@@ -1,8 +1,8 @@
 """Writes data directories for the nodes of a new cluster from a backup. The nodes must be stopped.
 
 The restore first writes to the folder `UNFINISHED` inside the data directory, and moves the files when they are
-complete. Nodes refuse to start beside an unknown folder. So a node cannot start on an incomplete directory, whenever
-the restore was interrupted. The data directory can be the mount point of a disk.
+complete. A node refuses to start if its data directory contains an unknown folder. So a node cannot start on an
+incomplete directory, whenever the restore was interrupted. The data directory can be the mount point of a disk.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.tail_marker import sync_directory
 
 UNFINISHED = "unfinished-restore"
-"""The folder inside a data directory that the restore writes to. Nodes refuse to start beside unknown files."""
+"""The folder inside a data directory that the restore writes to. A node does not start while this folder exists."""
 EVENTS_AT_ONCE = 500
 """Maximum number of events in one entry of the metadata log."""
 SYNC_BYTES = 64 * 1024 * 1024

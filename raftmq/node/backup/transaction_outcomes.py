@@ -10,8 +10,8 @@ are collected from the coordinators' logs and from the markers, too.
   acknowledgements may have removed the messages that it consumed.
 - A transaction that only its coordinator has committed is committed if that happened before the backup began and every
   participant has it open. Otherwise it is aborted everywhere.
-- If one participant has committed a transaction and another one has nothing of it, the backup cannot be made whole.
-  The transaction is reported as partial.
+- If one participant has committed a transaction and another one has no trace of it, the backup cannot be made
+  consistent. The transaction is reported as partial.
 
 No log says how many batches a transaction has. If a lagging replica has only the first ones, this cannot be detected,
 so transactions that are completed from such a backup are reported as unverified.

@@ -95,7 +95,7 @@ class AccessService:
         requests = stream.requests()
         first = await _next(requests)
         await self._view.until_replayed(CallContext.starting(DECISION_LIMIT_MS, stream.caller))
-        # A user who was added a moment ago, through another node, can sign in here at once.
+        # A user who was just added through another node must be able to log in on this node at once.
         await self._view.controller.catch_up(CATCH_UP_MS)
         if first.mechanism == BY_CERTIFICATE:
             data, signed_in = await self._by_certificate(requests, stream)

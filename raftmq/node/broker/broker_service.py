@@ -243,7 +243,7 @@ class Producers:
         answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
         for producer, state in page.of_partition(partition.partition, machine):
             info = answer.producers.add(producer_id=producer, producer_epoch=state.epoch)
-            if state.batches:  # else it has only taken part in transactions that have ended
+            if state.batches:  # otherwise it has only taken part in finished transactions
                 last = state.batches[-1]
                 info.first_sequence = state.batches[0].first_sequence
                 info.last_sequence = last.next_sequence - 1

@@ -109,7 +109,7 @@ def removed_nodes(image: MetadataImage) -> list[NodeId]:
 def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
     """Return the running hash of a replica's log up to `index`, or None if that index is outside the log.
 
-    Reads one row from disk where the entry is not in memory: call it off the event loop.
+    This reads from disk if the entry is not in memory, so do not call it on the event loop.
     """
     if index == replica.row.raft_start - 1:
         return replica.row.anchor.chain
@@ -122,7 +122,7 @@ def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
         return store.read_entries(replica.generation, index, index, 1)[0].chain
     except StorageError:
         # The replica may have been dropped or truncated meanwhile. Detecting and handling corruption is left to the
-        # pump.
+        # replica.
         return None
 
 

@@ -73,7 +73,7 @@ COUNTED_MAX = 200
 TRANSIENT_QUEUES = "(transient queues)"
 """The topic of the one result that all transient AMQP queues share. Their names may be secret."""
 OTHERS = "(others)"
-"""Stands for the exchanges beyond the first COUNTED_MAX that were published to; none can have this name."""
+"""The name under which exchanges beyond the first COUNTED_MAX are counted. It is not a valid exchange name."""
 
 
 @dataclass(slots=True)
@@ -133,7 +133,7 @@ class PublishMethod:
                 metadata={"metadata_version": str(version)},
             )
         _check_amount(request, len(route.topics) + bool(transient))
-        # Not one of these outlives the call, and none of them raises.
+        # These tasks never outlive the call and never raise.
         inner = replace(context.narrowed(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
         results = await asyncio.gather(*(self._append(topic, request, inner) for topic in route.topics))
         if transient:
@@ -156,7 +156,7 @@ class PublishMethod:
         expect_named(request, exchange="exchange")
         check_routing_key(request.routing_key, "routing_key")
         _check_headers(request.headers)
-        # Bindings that were there before this process began must not be missing.
+        # The metadata must include all bindings that existed before this process started.
         await self._view.until_replayed(context)
         await self._until_version(request.min_metadata_version, context)
         headers = [(header.name, header.value) for header in request.headers]
@@ -213,7 +213,8 @@ class PublishMethod:
     ) -> exchanges_pb2.TopicResult:
         """Put the records into transient queues. Errors are returned in the result instead of being raised.
 
-        These queues remember no message ids, so they are left out while a topic's error makes the client retry.
+        These queues do not deduplicate by message id, so they are skipped if a topic returned an error that makes the
+        client retry.
         """
         result, batch = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES), request.batch
         try:

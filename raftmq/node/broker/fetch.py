@@ -43,7 +43,7 @@ MIN_OFFSET_WAIT_MS = 5_000
 AT_ONCE = 1_000
 """Number of batches or records added to a response before yielding to the event loop (a few milliseconds)."""
 max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
-"""How long a request waits for records at most. Raises InvalidArgument."""
+"""Returns a request's maximum wait for records. Raises InvalidArgument."""
 _SIGHTS = {
     types_pb2.ISOLATION_LEVEL_UNSPECIFIED: Visibility.COMMITTED,
     types_pb2.ISOLATION_LEVEL_READ_COMMITTED: Visibility.COMMITTED,
@@ -74,7 +74,7 @@ class FetchMethod:
         limits(request)
         if request.isolation not in _SIGHTS:
             raise InvalidArgument(f"isolation level {request.isolation} is not supported", field="isolation")
-        # The waits for records and for the least watermark come on top of the wait for a leader.
+        # The waits for records and for the minimum high watermark are added to the wait for a leader.
         limit_ms = max_wait_ms(request) + LEADER_WAIT_MS
         if request.min_offset:
             limit_ms += max(max_wait_ms(request), MIN_OFFSET_WAIT_MS)
@@ -195,7 +195,7 @@ def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> 
         return
     for record in records:
         position = row.base_offset + record.offset_delta
-        record.ClearField("offset_delta")  # it says nothing without the batch
+        record.ClearField("offset_delta")  # it is meaningless without the batch
         if position >= offset:
             yield position, record
 
@@ -213,13 +213,13 @@ def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
 
 FETCH = "/raftmq.v1.Broker/Fetch"
 POLL_MS = 30_000
-"""How long one fetch waits for records; the client notices nothing of the next one."""
+"""How long one internal fetch waits for records. The next fetch follows transparently to the client."""
 ANSWER_BYTES_MAX = 1024 * 1024
 """Soft limit on the bytes read and buffered for a subscriber at once."""
 RECORD_BYTES = 1024
 """Assumed record size until the first record has been sent."""
 HINT_WAIT_MS = 1_000
-"""How long a stream that must not be forwarded waits to learn who leads after this node."""
+"""How long a stream that must not be forwarded waits to learn the new leader."""
 
 
 async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
@@ -256,7 +256,7 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
             _within(credit, answer)
             if answer.batches:
                 record_bytes = _mean_bytes(answer)
-                # The fields of a SubscribeResponse, under the same numbers: its bytes are the same.
+                # A SubscribeResponse has the same field numbers, so the serialized bytes are identical.
                 await stream.send(answer)
             fetch.offset = answer.next_offset
     finally:

@@ -236,7 +236,7 @@ PENDING_INTERVAL_MS = 200
 """Heartbeat interval for a member that is still due to get partitions and does not long-poll."""
 INTERVAL_MAX_MS = 3_000
 DOUBT_RETRY_MS = 20
-"""When to ask again for offsets that a transaction is about to replace."""
+"""The delay after which a client should request offsets again if a transaction is about to replace them."""
 
 
 class GroupService:
@@ -255,7 +255,7 @@ class GroupService:
             "Groups.ListConsumerGroups": MethodHandler(self.list_groups, reads=True, target=self._list_target),
         }
 
-    # -- who coordinates -------------------------------------------------------------------------------------------
+    # -- coordinator lookup ----------------------------------------------------------------------------------------
 
     def coordinator_of(self, name: str, *, create: bool) -> GroupId:
         """Return the Raft group that coordinates a consumer group.

@@ -87,7 +87,7 @@ class MetadataView:
         """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
         self.routing = Routing()
 
-    # -- finding ---------------------------------------------------------------------------------------------------
+    # -- lookups ---------------------------------------------------------------------------------------------------
 
     def topic(self, name: str, field: str = "topic", topic_id: int = 0) -> TopicRecord:
         """Return the user topic `name`. A nonzero `topic_id` must match too, which detects a recreated topic.
@@ -207,7 +207,7 @@ class MetadataView:
         """
         await self.controller.decide(decide, context.within(DECISION_LIMIT_MS))
 
-    # -- telling ---------------------------------------------------------------------------------------------------
+    # -- conversion to API messages --------------------------------------------------------------------------------
 
     def header(self, group: GroupId | None = None, epoch: Term | None = None) -> types_pb2.ResponseHeader:
         """Return the response header for `group`, if any. `epoch` overrides the known leader epoch."""
@@ -282,7 +282,8 @@ def node_info(node: NodeRecord) -> broker_pb2.NodeInfo:
 def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int) -> dict[PartitionId, list[int]]:
     """Group the positions of `records` by partition, in partition order.
 
-    Records without a key go along with the first that has one; where none has, the result is empty.
+    Records without a key go to the partition of the first record with a key. If no record has a key, the result is
+    empty.
     """
     found: dict[PartitionId, list[int]] = {}
     first: PartitionId | None = None

@@ -118,7 +118,7 @@ class OperationService:
             done=bool(request.plan_id),
         )
 
-    # -- in the words of the API -------------------------------------------------------------------------------------
+    # -- conversion to API messages ----------------------------------------------------------------------------------
 
     def _described(self, operation: OperationRecord) -> cluster_pb2.Operation:
         image = self._view.controller.image

@@ -1,8 +1,8 @@
 """Poll: reads the next records for a consumer group member from any of its partitions that has some.
 
-    FetchOffsets   the group's coordinator   what the member may read, and the offsets that the group has committed
-    ListOffsets    the partitions' leaders   where there is more
-    CommitOffsets  the group's coordinator   where the group begins, if it has committed nothing yet
+    FetchOffsets   the group's coordinator   the member's partitions and the group's committed offsets
+    ListOffsets    the partitions' leaders   which partitions have unread records
+    CommitOffsets  the group's coordinator   the group's start offsets, if it has committed none yet
     Fetch          one of them               the records
 
 The node keeps no state between calls. The coordinator checks membership on every call, so an evicted member gets no
@@ -151,7 +151,7 @@ class PollMethod:
             try:
                 requests.append(SubRequest(request, target=dispatcher.find(LIST_OFFSETS, request, at_once)))
             except (UnknownTopic, NotReady):
-                continue  # deleted just now; or created, and this node has yet to hear of it
+                continue  # just deleted, or just created and not yet known to this node
 
         # older nodes do not report the last stable offset
         is_told = self._view.controller.image.cluster_version >= TRANSACTIONS
@@ -179,7 +179,7 @@ class PollMethod:
         self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext
     ) -> groups_pb2.PollResponse:
         """Fetch records from one of `positions`, as soon as any are available."""
-        # Drawn at random: if one partition always came first, the others would wait as long as it has records.
+        # Use a random order, because a partition that always came first would starve the others.
         due = [position for position in positions if position.has_more]
         self._rng.shuffle(due)
         for position in due:

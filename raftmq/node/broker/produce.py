@@ -8,11 +8,12 @@ ProduceStream carries the requests of Produce, many in flight at once, each with
     requests ──> reader ──> begun at once, or one task for each batch ──> results ──> client
                    │  waits for capacity: the number of undelivered results is bounded
 
-The reader finds each batch's partition before it reads the next request, and tasks start in the order in which they
-were made, so that batches reach a partition led here in the order sent. For the same reason none waits for a leader,
-and no batch takes the fast path while a task is running. Batches for other leaders are forwarded concurrently: one that
-arrives too early is sent again behind the one before it. Batches of an unknown topic wait for the metadata in order,
-without blocking other topics. Results that are ready together make one message, for clients that support it.
+The reader determines each batch's partition before it reads the next request, and tasks start in creation order, so
+batches reach a partition that this node leads in the order in which they were sent. For the same reason, no batch waits
+for a leader, and no batch takes the fast path while a task is running. Batches for other leaders are forwarded
+concurrently, and one that arrives out of order is resent after its predecessor. Batches for an unknown topic wait for
+the metadata in order, without blocking other topics. Results that are ready at the same time are sent in one message,
+if the client supports that.
 """
 
 from __future__ import annotations
@@ -192,7 +193,7 @@ class ProduceMethod:
         An empty result means that the records may go to any partition.
         """
         if count > 1 and request.HasField("batch"):
-            # Its keys are not looked at, and a key must always go to the same partition.
+            # The broker does not read a batch's keys, and a key must always go to the same partition.
             raise InvalidArgument(
                 "a batch requires a partition, because the broker does not split batches", field="partition"
             )
@@ -345,7 +346,7 @@ IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
 Place = tuple[str, int]
 """Topic and partition."""
 Outcome = Callable[[], broker_pb2.ProduceResponse]
-"""Makes the response, or raises what Produce would have ended with."""
+"""Builds the response, or raises the error that Produce would have returned."""
 
 
 async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:

@@ -44,7 +44,8 @@ class Routing:
         """Return the topics and the transient queues to which an exchange routes a record, given the current
         `exchanges`.
 
-        The route does not mention transient queues, because a generated name is enough to use its queue.
+        The route itself does not name transient queues, because anyone who knows a generated queue name can use that
+        queue.
         """
         if self.transient is not None:
             return self.transient.route(exchange, routing_key, headers)

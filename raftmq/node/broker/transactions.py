@@ -69,7 +69,7 @@ class TransactionService:
             "Transactions.ListTransactions": MethodHandler(self.list, reads=True, target=self._list_target),
         }
 
-    # -- who coordinates -------------------------------------------------------------------------------------------
+    # -- coordinator lookup ----------------------------------------------------------------------------------------
 
     def coordinator_of(self, name: str) -> GroupId:
         """Return the Raft group that coordinates a transactional id.
@@ -202,7 +202,7 @@ class TransactionService:
                 response.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
         return response
 
-    # -- the list --------------------------------------------------------------------------------------------------
+    # -- listing ---------------------------------------------------------------------------------------------------
 
     def _list_target(self, request: transactions_pb2.ListTransactionsRequest) -> Responders:
         topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)

@@ -45,7 +45,7 @@ class Balancer:
         """Measure the nodes, and plan a balance from the current placement."""
         measured = await self._measuring.survey(image)
         in_sync = {group: self._local_partitions.in_sync(group) for group in image.groups}
-        # For thousands of partitions this takes longer than heartbeats may wait.
+        # With thousands of partitions this would block the event loop long enough to delay heartbeats.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:

@@ -1,9 +1,10 @@
 """Admission control for new partitions, based on how far each node's event loop lags behind.
 
-Every replica costs its node CPU time, even when idle. Each node reports its lateness in its heartbeats
-(``replica.liveness.election_timeout``). Other nodes extend their election timeouts for the leaders on a late node, but
-only up to a ceiling. A cluster whose nodes approach the ceiling would keep losing leaders, including those of existing
-topics. So a topic is rejected if, at the current cost per replica, it would bring one of its nodes near the ceiling.
+Every replica costs its node CPU time, even when idle. Each node reports its event loop delay (its *lateness*) in its
+heartbeats (``replica.liveness.election_timeout``). Other nodes extend their election timeouts for the leaders on a late
+node, but only up to a ceiling. A cluster whose nodes approach the ceiling would keep losing leaders, including those of
+existing topics. So a topic is rejected if, at the current cost per replica, it would bring one of its nodes near the
+ceiling.
 
 Large topics are also created one at a time, because overlapping elections would slow down both topics.
 """
@@ -23,8 +24,8 @@ from raftmq.node.replica.liveness.election_timeout import CEILING
 LARGE = 100
 """Topics with at most this many partitions add little load, and are always admitted."""
 UNCOUNTED = 1_000
-"""Any node can handle this many replicas. A node with fewer is late for other reasons, which do not grow with the
-number of replicas."""
+"""Any node can handle this many replicas. If a node with fewer has event loop delays, they have other causes, which do
+not grow with the number of replicas."""
 TIMEOUT_S = 120.0
 """Other topics wait at most this long for the partitions of a large topic to get leaders. Elections take less time."""
 

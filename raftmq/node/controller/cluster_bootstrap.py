@@ -1,25 +1,25 @@
 """Forms a cluster from its initial voters, exactly once.
 
-``cluster.yml`` seeds a cluster; it never adds a node to an existing cluster. A node whose directory is empty asks every
-initial voter of the seed who it is (``Peer.Identify``). The node forms the cluster only when *all* of them answer
-"empty, same digest of the seed", and answer the same when they are all asked a second time. The cluster's id is a
-digest over the name, the seed and the voters' (node, store) pairs. So two nodes can only ever speak to each other if
-they formed the very same cluster. A node writes its formation to disk, durably, before it acts on it, and writes it
-once.
+``cluster.yml`` bootstraps a new cluster, but never adds a node to an existing one. A node with an empty directory sends
+``Peer.Identify`` to every initial voter. It forms the cluster only if *all* of them report an empty disk and the same
+digest of the bootstrap settings (the *seed*), in two consecutive rounds. The result is a *formation*: the initial
+voters' (node, store) pairs, and a cluster id that is a digest of the name, the seed and these pairs. Two nodes can
+therefore communicate only if they formed exactly the same cluster. A node writes its formation to disk once, durably,
+before it acts on it.
 
-Why that is safe although a voter's disk may be replaced meanwhile. Between the two rounds of questions lies an instant
-at which every pair of the formation existed (each had answered before) and none belonged to a cluster (each says so
-afterwards). Take two formations, A and B, where the instant of B is later. A pair that had formed A by the instant of B
-is not in B: its disk was replaced. If such pairs were a majority of A, a majority of disks was lost. If not, A could
-not have committed anything by then. From then on each live pair forms only one of the two, so at most one of them
-gathers a majority. With a single round, an "empty" answer heard long ago would count beside the answer of a replaced
-disk: two clusters could have a majority one after the other, and what the first had acknowledged would be left behind.
+This is safe even if a voter's disk is replaced meanwhile. Between the two rounds there is an instant at which every
+pair of the formation existed (each had responded before) and none belonged to a cluster (each reports that afterwards).
+Consider two formations, A and B, where B's instant is later. A pair that had formed A by B's instant is not in B, so
+its disk was replaced. If such pairs were a majority of A, a majority of disks was lost. Otherwise A could not have
+committed anything by then. From then on each live pair forms only one of the two, so at most one of them gets a
+majority. With a single round, a stale "empty" response could be combined with the response of a replaced disk. Two
+clusters could then have a majority one after the other, and the writes that the first had acknowledged would be lost.
 
 A node that is still empty may also *adopt* a formation that a peer reports, if its own (node, store) pair is among the
-voters of the formation: the peer has seen the node empty, with this very disk. If the formation names the node's id
+voters of the formation: the peer then saw this same disk while it was empty. If the formation names the node's id
 with another store id, the cluster knows the node with another disk. The node then waits, and logs why, until the
-metadata admits the new disk (an operator has the node repaired); then it joins as a learner. If the formation does not
-name the node's id at all, the node never was an initial voter: it joins as a learner, and the controller decides
+metadata admits the new disk through ``raftmq cluster repair-node``, and then joins as a learner. If the formation does
+not name the node's id at all, the node was never an initial voter. It joins as a learner, and the controller decides
 whether it may ever vote.
 """
 
@@ -42,7 +42,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
 
 FORMATION_KEY = "formation"
-"""Name of the formation's row in the ``node`` family."""
+"""The key under which the formation is stored in the ``node`` column family."""
 
 
 @frozen
@@ -243,7 +243,7 @@ async def join(
 ) -> Formation:
     """Wait until this node has formed or joined a cluster, and has durably stored the cluster's identity.
 
-    ``waiting`` is called with the reason why the node belongs to none yet, whenever the reason changes.
+    ``waiting`` is called with the reason why the node has no cluster yet, whenever the reason changes.
     """
     last_reason = ""
     before: Formation | None = None

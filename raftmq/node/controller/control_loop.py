@@ -269,7 +269,7 @@ class MetadataGroup:
 
     def __init__(self, replicas: ReplicaManager, clock: Clock, is_silent: Callable[[ReplicaId], bool]) -> None:
         self.waits = ""
-        """What the next change of the voters waits for; empty if no change is due."""
+        """The condition that the next voter change is waiting for, or the empty string if no change is due."""
         self._replicas = replicas
         self._clock = clock
         self._is_silent = is_silent

@@ -122,7 +122,7 @@ class Decisions:
             try:
                 request.outcome = request.decide(image)
                 if request.outcome:
-                    # An event that does not fit must fail its caller here, and not halt every node.
+                    # An invalid event must fail its caller now. Once committed, it would halt every node.
                     fitting, after = self._replay(image, request.outcome)
                     body += events.encode(fitting)  # concatenated protobuf messages merge into one
                     image, request.is_proposed = after.at(LogIndex(replica.node.last_index + 1)), True

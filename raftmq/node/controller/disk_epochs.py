@@ -1,34 +1,35 @@
 """Detects that this disk was rolled back to an older copy of itself, such as a VM snapshot or a directory backup.
 
-Such a disk is intact, but has forgotten what it acknowledged and voted since the copy was made. If it voted all the
-same, a majority could elect a leader that lacks acknowledged records. The tail marker does not notice, because it was
-restored with the rest. So the other nodes remember for the disk. The disk draws an *epoch*, a number and a random
-token, at each start and every ten minutes, and shows it to each of the other nodes, which are its *witnesses*:
+Such a disk is intact, but has forgotten what it acknowledged and voted since the copy was made. If it voted anyway, a
+majority could elect a leader that lacks acknowledged records. The tail marker does not notice, because it was restored
+with the rest. So the evidence is kept on the other nodes. At each start and every ten minutes, the node creates an
+*epoch* for its disk: a counter and a random token. It sends (*shows*) the epoch to each of the other nodes, its
+*witnesses*, which store it:
 
     this disk                                       a witness
     draws an epoch, syncs it as pending
     "confirmed X, now Y"  ----------------------->  holds X, Y or nothing: syncs Y in its place
     syncs Y as confirmed, some time  <------------  done
-                                     <------------  holds Z: this disk does not know its own past
+                                     <------------  holds Z: this disk was rolled back
 
 This rests on three rules:
 
 - Raft messages of another node are not processed before that node has witnessed an epoch of this start. So a disk votes
   for, and acknowledges to, only nodes that would recognise an older copy of it later, and an older copy takes nothing
   from a node that recognises it.
-- An epoch is shown only once it is durable here, and one epoch at a time to each witness. So if a disk has kept
-  everything, each witness holds the disk's confirmed or pending epoch, wherever the process died.
+- An epoch is sent only once it is durable on this disk, and each witness is sent one epoch at a time. So if a disk has
+  kept everything, each witness holds the disk's confirmed or pending epoch, whenever the process crashed.
 - Epoch numbers grow. A witness that holds a lower number than was confirmed is itself an older copy, as its own epochs
   will show.
 
-Two kinds of copies are not noticed: a copy that is younger than the last epoch that was shown, and a copy that meets
-only nodes that have been down ever since it was made. No remaining node then knows a later state.
+Two cases are not detected, because no running node knows a later state: a copy that was made after the last epoch was
+sent, and a copy that contacts only nodes that have been down ever since it was made.
 
 **Such a disk recovers automatically.** It has forgotten up to which term it voted and acknowledged,
 in every group. Each forgotten vote and acknowledgement involved another node, as the candidate or the leader, and that
-node remembers the term. So the disk takes part in nothing until every other node of the cluster has reported its newest
-term. Then the disk raises its own terms above all of them, and is *suspect* (``storage/suspicion``): it votes in a
-group again once a leader that was elected without it has brought it up to date there.
+node remembers the term. So the node stays out of all Raft groups until every other node of the cluster has reported its
+newest term. Then the disk raises its own terms above all of them, and is *suspect* (``storage/suspect_disks.py``): it
+votes in a group again once a leader that was elected without it has brought it up to date there.
 
 All other nodes have to answer, not only a majority: an election that no candidate won is known to its candidate alone.
 A node that was removed does not count. If a second disk was restored from an older copy too, each of the two waits for
@@ -169,7 +170,7 @@ class DiskEpochs:
         self._held: dict[StoreId, list[Frame]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_lost = False
-        """This disk was restored from an older copy: this node drops the frames of all other nodes."""
+        """Whether this disk was restored from an older copy. If so, this node drops the frames of all other nodes."""
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
 
@@ -202,7 +203,7 @@ class DiskEpochs:
         if len(held) < FRAMES_HELD_MAX:
             held.append(frame)
 
-    # -- the disk that shows its epochs ------------------------------------------------------------------------------
+    # -- sending epochs ----------------------------------------------------------------------------------------------
 
     async def _introduce(self, peer: PeerInfo) -> None:
         while True:
@@ -270,7 +271,7 @@ class DiskEpochs:
         if not self._failed.done():
             self._failed.set_exception(HistoryLost(reason))
 
-    # -- the witness -------------------------------------------------------------------------------------------------
+    # -- storing peers' epochs ---------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
         """Store the epoch that a peer sends for its disk, or reply that the disk was rolled back. Raises
@@ -294,7 +295,7 @@ class DiskEpochs:
         await self._save()
         return peer_pb2.WitnessEpochResponse().SerializeToString()
 
-    # -- both --------------------------------------------------------------------------------------------------------
+    # -- shared helpers ----------------------------------------------------------------------------------------------
 
     async def _save(self) -> None:
         await self._put(PutNode(EPOCHS_KEY, self._row.encode()))
@@ -325,12 +326,12 @@ def _knows(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
 
 
 BOOTS_SPARE = 1_000
-"""Added to the highest known boot count, for starts of this disk that were too short to show an epoch: other nodes may
-know the boot counts of these starts all the same."""
+"""The margin added to the highest known boot count. It covers runs that were too short to send an epoch, but whose boot
+counts other nodes may still know."""
 
 TERMS_SPARE = 1_000
-"""Added to the newest reported term, for terms in which this disk asked for votes and no node heard it. There are few
-such terms: a majority must have granted a pre-vote before each."""
+"""The margin added to the newest reported term. It covers terms in which this node requested votes but reached no other
+node. There are few such terms, because each requires a majority of pre-votes."""
 
 
 def lost_history(store: Store) -> str | None:

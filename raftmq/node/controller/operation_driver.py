@@ -5,8 +5,9 @@
 Before each step, the driver asks the group's leader how far the previous step has come, because another node may have
 driven it.
 
-The same steps restore the votes of replicas whose partitions were recovered without a majority. Disks that were given
-up are replaced by ``repair-node``, which moves their vacant seats as it moves any replica.
+The same steps restore the votes of replicas whose partitions were recovered without a majority. ``repair-node``
+replaces the disks that a recovery abandoned. It fills their places in each replica set (*vacant seats*) with ordinary
+replica moves.
 """
 
 from __future__ import annotations
@@ -347,7 +348,7 @@ class Operations:
         if operation.kind is OperationKind.DRAIN_NODE:
             if any(voter.node == node for voter in members.all_voters):
                 return waits or f"node {node} is still a voter of the controller"
-            # A node that has given up its vote is no member of the group for a moment. If it were removed from the
+            # A node that has given up its vote is briefly not a member of the group. If it were removed from the
             # cluster then, it would never learn of that.
             return f"node {node} is still replicating the metadata" if is_non_member else ""
         stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
@@ -487,7 +488,7 @@ class VoterRestorer:
         self._groups = groups
         self._looked_at: MetadataImage | None = None
         self._vacant: dict[GroupId, PartitionRecord] = {}
-        """The partitions in `_looked_at` that have vacant seats."""
+        """The partitions in `_looked_at` that have lost replicas and not yet replaced them."""
         self._short: dict[GroupId, PartitionRecord] = {}
         """The partitions in `_vacant` whose other replicas may not be voters yet."""
 

@@ -1,19 +1,18 @@
 """Chooses the address at which to connect to each peer, and finds peers that joined or moved without this node
 noticing.
 
-A node may have several addresses: the address that it registered, the address in this node's file, and the address that
-it reports when it asks other nodes because it hears of no leader. When machines move, some of these addresses are old,
-and which of them depends on whose file was changed first. So a node is dialled at its registered address, and at its
-other addresses when it does not answer there. A wrong address does no harm: a stream begins with a handshake that names
-the node and the cluster. If ``peer_overrides`` of the file has an address for a node, the node is dialled at no other
-address: experiments put a proxy there.
+A node may have several addresses: the one that it registered, the one in this node's configuration file, and the one
+that it reports during peer discovery. When machines move, some of these are stale, depending on which node's file was
+changed first. So a node is dialled at its registered address, and at its other addresses when it does not answer there.
+A wrong address does no harm: a stream begins with a handshake that names the node and the cluster. If
+``peer_overrides`` has an address for a node, only that address is dialled, so that tests can put a proxy there.
 
-A node dials, and listens to, the nodes in its own metadata. A node that was down while another node joined does not
-know the new node. If the new node leads the controller now, it cannot send the metadata either: its frames are dropped
-as those of an unknown peer. So a node that hears of no controller asks the nodes that it knows which other nodes there
-are, and sends them its own address. From their answers it takes addresses to dial and node numbers to listen to,
-nothing else: which disk has a vote is in the log alone (section 6 of the Raft paper: servers take messages of leaders
-that their own configuration does not name).
+A node connects to, and accepts messages from, only the nodes in its own metadata. A node that was down while another
+node joined does not know the new node. If the new node is now the controller leader, it cannot send the metadata
+either, because its frames are dropped as coming from an unknown peer. So a node without a controller leader runs peer
+discovery: it asks the nodes that it knows for their node lists, and sends them its own address. It takes only addresses
+and node ids from the responses. The log alone decides which disk has a vote (see section 6 of the Raft paper: servers
+accept messages from leaders outside their own configuration).
 """
 
 from __future__ import annotations
@@ -53,8 +52,8 @@ class PeerAddresses:
         A connected node keeps its address, because the metadata may be older than that address while this node replays
         the log after a start. An unreachable node whose addresses have changed is dialled at its registered address.
         """
-        # Forget the reported address of a node that is reached at another address: the node is not there, or a copy of
-        # its disk runs there and asks other nodes, too.
+        # Forget the reported address of a node that is connected at another address. Either the node is not there, or a
+        # copy of its disk is running there and also doing peer discovery.
         self._reported = {
             node: at for node, at in self._reported.items() if node in unreached or at == self.dialled.get(node)
         }

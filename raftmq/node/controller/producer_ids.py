@@ -36,7 +36,7 @@ class ProducerIds:
                     await self._controller.call_with_retries(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms)
                 )
             left = block[count:]
-            # Keep the longer rest, so that a few large requests do not use up the ids for many small requests.
+            # Keep the larger remainder, so that a few large requests do not use up the ids for many small requests.
             if len(left) > len(self._block) or block is self._block:
                 self._block = left
             return block[0]

@@ -55,13 +55,13 @@ def _window(topic: TopicRecord) -> Window | None:
 class ReplayProgress:
     """Tracks how far this node has replayed the metadata log since it started.
 
-    A node is *current* when it has applied an entry of its present term, everything that its own log held when it
-    started, and everything that its first leader called committed. Must be created before the replicas run.
+    A node is *current* when it has applied an entry of its present term, everything that its own log held at startup,
+    and everything that its first leader reported as committed. Create this object before the replicas run.
 
     An entry of the present term comes after everything that was ever committed before that term. But the previous
-    process of this node may have known more entries of the same term, and acted upon them. These entries are in the
-    log: whatever a node does because of an entry is written after the entry. If another leader has cut off the end of
-    that log, nothing of that end was committed, and the log has an entry of a later term instead.
+    process of this node may have known more entries of the same term, and acted upon them. Those entries are in the
+    local log, because any effect of an entry is written after the entry itself. If another leader has truncated the end
+    of that log, none of the truncated entries was committed, and the log has an entry of a later term instead.
     """
 
     def __init__(self, replicas: ReplicaManager) -> None:
@@ -123,7 +123,7 @@ class Reconciler:
 
     It acts only on a *current* image (``ReplayProgress``), because an older one shows topics that are long deleted, or
     lacks topics that exist by now. A group that a current image does not list has been deleted. A group that first
-    appears in a current image is new, so a disk that once lost rows cannot have lost a row of *that* group.
+    appears in a current image is new, so even a disk that once lost writes cannot have lost any state of *that* group.
     """
 
     def __init__(self, replicas: ReplicaManager, is_current: Callable[[], bool]) -> None:

@@ -1,16 +1,16 @@
 """Recovers Raft groups that have permanently lost their majority. The node that the operator calls drives this.
 
-    survey ──> plan ──(an operator agrees to this very plan)──> survey ──> the same plan? ──> metadata, then partitions
+    survey ──> plan ──(an operator confirms this exact plan)──> survey ──> the same plan? ──> metadata, then partitions
 
 Each group is recovered in the two steps of ``raft/forced_reconfiguration.py``. Between the metadata and the partitions,
-the lost disks are given up in the metadata (``metadata/operations.py``). If a recovery breaks off, the groups that were
-not recovered stay without a leader, as before: the next plan contains them.
+the lost disks are marked as abandoned (*given up*) in the metadata (``metadata/operations.py``). If a recovery is
+interrupted, the remaining groups stay without a leader, and the next plan includes them.
 
-**While a lost node is merely cut off**, no group may be recovered without it, or two histories would go on. No node can
-know for certain that a disk is lost. So an operator who agrees to a plan confirms that its disks are gone, and the plan
-is refused while one of these disks answers or any remaining node hears it. If such a disk comes back later, every node
-that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops automatically, even
-if another disk that was given up is back with it.
+**A node that is only unreachable must not be treated as lost**, or a group's log would diverge. No node can know for
+certain that a disk is lost. So an operator who confirms a plan also confirms that its disks are gone, and the plan is
+rejected while one of these disks responds or any remaining node hears from it. If such a disk comes back later, every
+node that knows of the recovery drops its frames (``refuses``) and notifies it. Its node then stops automatically, even
+if another abandoned disk has come back too.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ class ReplicaSurvey:
     there: tuple[ReplicaId, ...]
     held: tuple[SurvivingReplica, ...]
     heard: Mapping[ReplicaId, NodeId]
-    """Disks that a remaining node hears, each with the number of a node that hears it."""
+    """The disks that a remaining node has recently heard from, each with the id of such a node."""
     replaced: frozenset[NodeId]
     """Nodes that answer with a disk that belongs to no cluster yet, or that was restored from an older copy."""
 
@@ -220,7 +220,8 @@ class Recovery:
         connected node.
         """
         self.trouble = ""
-        """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
+        """An error message if a recovery has abandoned this node's disk, and otherwise empty. The replicas of an
+        abandoned disk no longer take part in their groups."""
         self._controller = controller
         self._local_partitions = local_partitions
         self._forward = forward
@@ -304,7 +305,7 @@ class Recovery:
             ) from None
         return held_from_proto(peer_pb2.SurveyReplicasResponse.FromString(answer), disk)
 
-    # -- carrying out ------------------------------------------------------------------------------------------------
+    # -- execution ---------------------------------------------------------------------------------------------------
 
     async def carry_out(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
         """Carry out the plan with this id. Raises PreconditionFailed if planning now gives a different plan."""

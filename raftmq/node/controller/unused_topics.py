@@ -10,8 +10,8 @@ Anything that could hide a use counts as one, so that a topic is never deleted t
 - a partition of the topic, or the controller, changes its leader or has none;
 - a node does not respond. Once it is fenced, the topic counts as used when that node was last heard.
 
-A reader that arrives between the responses and the deletion is too late, like one that arrives after the deletion. A
-`touch` is not, because the controller leader orders it with its decisions.
+A reader that arrives between the responses and the deletion does not prevent the deletion. A `touch` does, because the
+controller leader serializes it with its metadata changes.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class UnusedTopics:
         self._news = asyncio.Event()
         self.peer_methods = PeerMethods({UNUSED_FOR: self.handle})
 
-    # -- what happens here -------------------------------------------------------------------------------------------
+    # -- local activity ----------------------------------------------------------------------------------------------
 
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
         changed = differences(before.topics, image.topics)
@@ -189,7 +189,8 @@ class UnusedTopics:
         ]
 
     async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
-        """Delete each of `topics` that every node reports as idle for long enough. Raises RaftmqError."""
+        """Delete each of `topics` that has been idle for long enough on every node, including nodes that are down.
+        Raises RaftmqError."""
         nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
         request = _packed([topic.topic_id for topic in topics])
         there = [node.id.node for node in nodes if not node.fenced]

@@ -41,7 +41,7 @@ TIME_PASSES_MS = 3_600_000
 """While a group is empty, an entry is written this often to advance log time. A restarted leader knows only the time of
 the last entry, so it loses at most this much."""
 EXPIRING_RETRY_MS = 100
-"""When a member that is being expired should call again."""
+"""The retry delay for a member that is being expired."""
 INTERVAL_S = 0.2
 """The interval between checks for expired sessions and changed topics."""
 
@@ -104,11 +104,11 @@ class Coordinator:
         self._next_rest: dict[GroupId, Tick] = {}
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
         self._checked: dict[GroupId, tuple[MetadataImage, int]] = {}
-        # The image, and the sum of all groups' epochs, at which all groups knew the topics that there are.
+        # The metadata image and the sum of all group epochs when every group last had current topic metadata.
         self._begun: dict[GroupId, Mapping[str, TopicRecord]] = {}
         """The topics as of the last check that found no group without an offset in an added partition."""
 
-    # -- what the applied state says -------------------------------------------------------------------------------
+    # -- reads -----------------------------------------------------------------------------------------------------
 
     def machine(self, at: GroupId) -> GroupsMachine:
         """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
@@ -283,7 +283,7 @@ class Coordinator:
         if changed is not None:
             changed.set()
 
-    # -- upkeep ----------------------------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         try:

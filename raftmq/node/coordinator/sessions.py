@@ -18,7 +18,8 @@ from raftmq.common.ids import LogIndex, Term, Tick
 from raftmq.core.consumer_groups.machine import GroupsMachine
 
 GRACE_MS = 5_000
-"""This is longer than a partitioned leader keeps believing that it leads."""
+"""The extra session time that a new coordinator gives each member. It is longer than a partitioned leader takes to step
+down."""
 _NEVER = 1 << 62
 
 
@@ -40,7 +41,8 @@ class Sessions:
         self._expiring: dict[tuple[str, str], str] = {}
         """The members that are expiring, each with the reason."""
         self._calm: tuple[LogIndex, Tick] | None = None
-        """No session ends before this tick while the applied index stays at this value. Heartbeats only delay that."""
+        """No session ends before this tick while the applied index stays at this value. Heartbeats can only extend
+        sessions."""
         for name, member_id, timeout_ms in self._members():
             self._of[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
 

@@ -37,7 +37,7 @@ WITHIN_MS = 5_000
 PAUSE_MIN_S, PAUSE_MAX_S = 0.01, 1.0
 """The bounds of the exponential backoff between attempts."""
 AT_ONCE = 1_000
-"""The maximum number of ends in one request."""
+"""The maximum number of commit and abort decisions in one request."""
 
 Find = Callable[[], GroupId | None]
 """A function that returns the current Raft group of a participant, or None if it was deleted. It raises LookupError
@@ -98,7 +98,7 @@ class TransactionEnds:
     async def _try(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
         """Try once to deliver a commit or abort to a participant.
 
-        Return "" if it succeeded or was deleted, or else the reason.
+        Return "" if the participant has applied it or was deleted, and otherwise the reason for the failure.
         """
         try:
             at = find()

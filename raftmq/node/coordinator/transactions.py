@@ -5,8 +5,9 @@ abort, and makes sure that every participant learns of the decision.
                                             └─ decided ──> TransactionEnds.tell, with retries ──> Finish
 
 An ``end`` call returns once the decision is committed. The next transaction of the same producer starts when all
-participants have applied the previous end; its first ``enlist`` waits for that. After a failover, the new leader finds
-the open and the unfinished transactions in its state and continues them. Delivering an end twice has no effect.
+participants have applied the previous commit or abort, and its first ``enlist`` waits for that. After a failover, the
+new leader finds the open and the unfinished transactions in its state and continues them. Delivering a decision twice
+has no effect.
 
 Timeouts use log time, which does not advance without a leader. So no transaction is aborted because there was no
 coordinator to commit it.
@@ -57,7 +58,7 @@ class _EndNotification:
 
     end: End
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set once all participants have the end, or this node can no longer deliver it."""
+    """Set once all participants have applied the commit or abort, or this node can no longer deliver it."""
     task: asyncio.Task[None] | None = None
 
 
@@ -208,7 +209,7 @@ class TransactionCoordinator:
             self._tell(at, name, after)
         return after
 
-    # -- ends ------------------------------------------------------------------------------------------------------
+    # -- commits and aborts ----------------------------------------------------------------------------------------
 
     async def _until_told(self, at: GroupId, name: str, timeout_ms: int) -> None:
         """Wait until all participants have applied the last commit or abort. Raises NotReady after `timeout_ms`."""
@@ -260,7 +261,7 @@ class TransactionCoordinator:
                 found += [log_tick - known.started_tick for known in unsettled if known.state is State.OPEN]
         return found
 
-    # -- upkeep ----------------------------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         try:

@@ -12,12 +12,13 @@ So the writing end is made non-blocking. That may lose an event's byte, but neve
     thread:  1 queue the event     2 write a byte, or fail as the pair is full; the result is ignored
     loop:    3 read a byte         4 take what is queued until nothing is left
 
-A write fails only while bytes are in the pair that the loop has yet to read. So there is a 3 after that 2, and its 4
-comes after the 1. The loop is called for as long as there are bytes, not for each new one.
+A write fails only while bytes are in the pair that the loop has yet to read. So a failed step 2 is always followed by a
+step 3, whose step 4 finds the event queued in step 1. The loop is woken for as long as unread bytes remain, not once
+per new byte.
 
-Everything used here is public: sockets that are made while Python has a default timeout do not block (the documentation
-of ``socket``), and gRPC makes its pair by Python's ``socket`` when it is initialized first. If gRPC ever creates the
-pair differently, this module has no effect, and a test fails.
+This uses only public behaviour: sockets that are created while Python has a default timeout are non-blocking (see the
+documentation of ``socket``), and gRPC creates its pair with Python's ``socket`` module when it is first initialized. If
+gRPC ever creates the pair differently, this module has no effect, and a test fails.
 """
 
 from __future__ import annotations

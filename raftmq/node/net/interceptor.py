@@ -63,11 +63,11 @@ class CallLimits:
     """The limits of a listener. gRPC's own limits are set higher, because its errors carry no trailers."""
 
     message_bytes: int
-    """Largest request, or message of a stream, uncompressed."""
+    """Maximum uncompressed size of a request or a stream message."""
     calls: int = 4_096
     """Maximum number of concurrent calls, including streams and long polls."""
     arrival_s: float = 30.0
-    """How long the one request of a unary call may take to arrive, once its headers have."""
+    """How long the request of a unary call may take to arrive after its headers."""
 
 
 class CallCounts:
@@ -117,7 +117,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
     ) -> Handler:
         handler = await continuation(handler_call_details)
         method = handler_call_details.method
-        if not handler:  # None, whatever the stubs say: no such method
+        if not handler:  # None for an unknown method, despite the type stubs
             return self._unknown(method)
         known = self._wrapped.get(method)
         if known is None or known[0] is not handler:
@@ -217,7 +217,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
     """Wrap a gRPC handler so that its errors end the call with a status. Cancellation propagates, as the client is
     gone.
 
-    A stream's behaviour writes its responses itself and returns None.
+    A streaming handler writes its responses itself and returns None.
     """
 
     async def call(request: Any, context: Context) -> Any:

@@ -150,7 +150,7 @@ class LazyListener:
 
     def _reject_backlog(self) -> None:
         for listener in self._sockets:
-            with suppress(OSError):  # nobody waits any more
+            with suppress(OSError):  # the client has gone
                 while True:
                     listener.accept()[0].close()
 

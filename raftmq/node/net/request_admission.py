@@ -102,7 +102,7 @@ class _Turn:
 
     def _give_up(self) -> None:
         loop = asyncio.get_running_loop()
-        if not self._turns.locked():  # nobody waits for it
+        if not self._turns.locked():  # no other request is waiting
             self._timer = loop.call_later(GRACE_PERIOD_S, self._give_up)
             return
         try:

@@ -52,8 +52,8 @@ def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
 
 
 class PlainTextClients:
-    """Tracks the hosts that are connected without TLS, and up to `CLIENTS_MAX` hosts that were connected without TLS
-    within the last `CLIENTS_KEPT_S` seconds."""
+    """Tracks the hosts that are connected without TLS, and the latest `CLIENTS_MAX` hosts that were connected without
+    TLS within the last `CLIENTS_KEPT_S` seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         """Start with no known clients. `clock` returns the time in seconds."""

@@ -26,7 +26,7 @@ from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 
 UNRECORDED_MIN_MS = 1_000
-"""Less time than this is not worth an entry."""
+"""No checkpoint is written while less than this time is missing from the log."""
 
 
 def tick_draft(stamp: tuple[int, int]) -> Proposal:

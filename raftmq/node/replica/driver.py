@@ -6,11 +6,11 @@ thread then takes them, writes one batch and syncs once: that is the group commi
     loop:     inputs ── wake ──> round() ── frames leave ──┐            persisted() <── call_soon_threadsafe ──┐
     storage:                                               └─> queue ──> write (one batch) ──> sync ───────────┘
 
-A failed write or sync is fatal: the driver stops permanently and calls ``failed``, which ends the process. So is an
-unexpected error inside the pump: an interrupted round has taken work out of the Raft cores that will never be written,
-and later rounds would report it as durable. A *stalled* write (nothing was applied) is retried a little later on the
-storage thread, while the event loop keeps running. It means that RocksDB is behind or the disk is full, and other nodes
-see this node as one whose disk hangs.
+A failed write or sync is fatal: the driver stops permanently and calls ``failed``, which ends the process. An
+unexpected error while the replicas are processed is fatal too, because an interrupted round has taken work out of the
+Raft cores that will never be written, and later rounds would report it as durable. A *stalled* write (nothing was
+applied) is retried a little later on the storage thread, while the event loop keeps running. It means that RocksDB is
+behind or the disk is full, and other nodes see this node as one whose disk hangs.
 """
 
 from __future__ import annotations
@@ -46,9 +46,11 @@ STALL_PAUSE_MAX_S = 0.1
 """Maximum pause between retries of a stalled write. The stall may end early, or the driver may be stopped."""
 STALL_WARN_S = 1.0
 SLOW_SYNC_S = 0.5
-"""Healthy disks sync in milliseconds. A replica that lags for longer than `replica_lag_max_ms` is not in sync."""
+"""A sync that takes this long counts as slow. Healthy disks sync in milliseconds. A replica that lags for longer than
+`replica_lag_max_ms` is not in sync."""
 SYNCS_JUDGED, SYNCS_JUDGED_S = 3, 120.0
-"""A disk is judged by this number of syncs, all of which must have ended within this number of seconds."""
+"""Whether a disk is slow is decided from this number of syncs, all of which must have ended within this number of
+seconds."""
 STALL_TIMEOUT_S = 2.0
 """How long a stopping driver waits for a stall to end. No response that depends on the stalled writes has been sent."""
 IDLE_SETTLE_S = 0.05

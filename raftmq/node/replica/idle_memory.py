@@ -25,7 +25,7 @@ QUIET_LOOKS = 3
 QUIET_BYTES = 1024 * 1024
 """A node counts as idle if RocksDB's memory use changes by less than this between two checks."""
 WORTH_BYTES = 8 * 1024 * 1024
-"""Less than this stays in memory."""
+"""Memory is not released if less than this amount is in use."""
 KEPT_BYTES = 512 * 1024
 """Size of the newest entries that stay in the entry cache."""
 

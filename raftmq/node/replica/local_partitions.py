@@ -72,7 +72,7 @@ class LocalPartitions(PartitionReader):
         self._room_queues: dict[GroupId, asyncio.Lock] = {}
         """One lock per full partition with blocked producers. The holder retries, and the others wait in line."""
 
-    # -- who leads -------------------------------------------------------------------------------------------------
+    # -- leader lookup ---------------------------------------------------------------------------------------------
 
     async def until_coordinating(self, kind: type) -> None:
         """Wait until this node leads a group with a state machine of type `kind`. Until then its background task has no
@@ -136,7 +136,7 @@ class LocalPartitions(PartitionReader):
             ) from None
         self.replicas.touch(group_id)
 
-    # -- records in ------------------------------------------------------------------------------------------------
+    # -- appending -------------------------------------------------------------------------------------------------
 
     async def append(
         self, group_id: GroupId, request: AppendRequest, timeout_ms: int, in_turn: InTurn | None = None
@@ -324,7 +324,7 @@ class LocalPartitions(PartitionReader):
             await asyncio.sleep(ROOM_LOOK_MS / 1000)
         raise DeadlineExceeded("the end of the transaction was not committed in time")
 
-    # -- records that go -------------------------------------------------------------------------------------------
+    # -- deleting records ------------------------------------------------------------------------------------------
 
     async def delete_records(self, group_id: GroupId, before: Offset, timeout_ms: int) -> OffsetBounds:
         """Move the start of the log to `before`, as retention does, and return the bounds of the partition then. A log

@@ -29,10 +29,10 @@ class LogClock:
     measured in it (producer expiry, leases) can only last longer than requested, never shorter. A new leader continues
     it from the last entry, plus the time that it saw the previous leader lead after that (``LogEnd.start_term``).
 
-    *Wall stamp*: Unix milliseconds, never falling within a log. A term begins with the time that most nodes agree on
-    (``NodeHeartbeats.plausible_wall``), and goes on by the time that has passed since. Where the leader's own clock is
-    more than ``MAX_DRIFT_MS`` off that, the stamp does not follow the clock, and the event is counted. So one bad clock
-    does not move retention or schedules by hours, neither when it is set, nor when its node is elected.
+    *Wall stamp*: Unix time in milliseconds, which never decreases within a log. A term begins with the time that most
+    nodes agree on (``NodeHeartbeats.plausible_wall``), and advances with the elapsed time. If the leader's own clock
+    differs from that by more than ``MAX_DRIFT_MS``, the clock is ignored and the event is counted. So one bad clock
+    cannot shift retention or schedules by hours, either when it is changed or when its node is elected.
 
     One instance stamps the entries of one term, continuing from the last entry before it. `wall_ms` is the time at the
     start of the term, and is trusted.
@@ -163,7 +163,8 @@ class LogEnd:
         learned of a newer term in the same pass never started one, yet left its term's first entry, which has no stamp.
         """
         draft = _draft(entry)
-        # Not the clock's newest stamp: entries that were stamped before may follow, and stamps never fall.
+        # Do not use the clock's newest timestamp. Entries with earlier timestamps may still follow, and timestamps must
+        # never decrease.
         log_tick, wall_ms = draft.stamp or (self._log_tick, self._wall_ms)
         if entry.kind is EntryKind.NOOP:
             log_tick = max(log_tick, self._term_tick)
@@ -475,9 +476,9 @@ class Extents:
     def _join(self) -> None:
         """Merge neighbours that together are small compared with the log and with what follows them.
 
-        Sizes grow with the distance from the end, so that there are about as many as the log is long in powers of two.
-        Should that be too many, those near the end may be larger. Of those that are large beside the log, there are
-        fewer than 2 * 32 by their bytes and as many by their time.
+        Extents grow with their distance from the end of the log, so their number is roughly logarithmic in the log's
+        length. If that is still too many, the extents near the end may be larger. Fewer than 2 * 32 extents are large
+        relative to the whole log in bytes, and the same bound holds for their time span.
         """
         larger = 0
         while len(self._extents) > EXTENTS_MAX * 3 // 4:

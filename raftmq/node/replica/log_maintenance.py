@@ -1,22 +1,21 @@
 """Periodic work for every replica: writing the state machine's state to disk and trimming old records.
 
-The leader of a partition decides which records to remove, from the log alone. The decision is pure.
-
-A log is summed up as *extents*, runs of applied entries. Retention drops whole extents, the oldest first:
+The leader of a partition decides which records to remove, with a pure function of the log. The log is summarized as
+*extents*, which are runs of applied entries. Retention drops whole extents, oldest first:
 
     extents     |  a  |  b  |     c     |  d  |  e  |  ...            newest
     by age      its newest record is at least retention_ms old
     by size     without it, retention_bytes are still there
 
-What is *read* and what is *replicated* end in two different places. Records below ``log_start_offset`` are gone for
-readers at once. Entries below ``raft_start`` are removed from the disks, and that point waits for replicas that still
-have to get them::
+The log has one start for readers and another for replication. Records below ``log_start_offset`` become unreadable at
+once. Entries below ``raft_start`` are removed from disk, and that index advances only when lagging replicas no longer
+need the entries::
 
     entries     1 ....... raft_start ....... log start ............ applied
                 removed       | kept for a slow    |  kept for readers
                               | replica only       |
 
-Row and payload of an entry are removed together. So at any time an entry can be sent whole, or not at all, and a
+An entry and its payload are removed together. So at any time an entry can be sent whole, or not at all, and a
 follower needs either appends or a snapshot, never something in between.
 """
 

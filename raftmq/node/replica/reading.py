@@ -87,7 +87,8 @@ class OffsetBounds:
     group_start_offset: Offset
     """Where a new consumer group starts: after the records that are about to be removed (``ConsumedPositions``)."""
     last_stable_offset: Offset
-    """Where the first open transaction begins, or the high watermark: consumers get this far."""
+    """The offset at which the first open transaction begins, or else the high watermark. Consumers read up to this
+    offset."""
 
     def rejection(self, text: str, field: str) -> OffsetOutOfRange:
         """Return the error for an offset outside the bounds, with both bounds in its metadata."""
@@ -131,7 +132,7 @@ class PartitionReader:
     def _led(self, group_id: GroupId) -> Replica:
         return led(self.replicas, group_id)
 
-    # -- records out -----------------------------------------------------------------------------------------------
+    # -- reading ---------------------------------------------------------------------------------------------------
 
     async def fetch(
         self,

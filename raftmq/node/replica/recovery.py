@@ -144,11 +144,11 @@ KEY = "departed"
 class ReplicaTombstones:
     """Remembers the terms of replicas that were removed from this disk, for as long as their groups exist.
 
-    Members are identified by node and disk, so to its peers a replica that returns is the one that was here before. But
-    it starts empty. A member that missed the configuration change still counts it as a voter: that member might win an
-    election with the vote of an empty log, or a deposed leader might commit with the help of a replica that forgot the
-    newer term. So the term is kept when the data is removed. A returning replica starts in that term as *suspect*, and
-    has no vote until a leader has brought it up to date.
+    Members are identified by node and disk, so peers cannot tell a recreated replica from the one that was removed from
+    this disk. But it starts empty. A member that missed the configuration change still counts it as a voter: that
+    member might win an election with the vote of an empty log, or a deposed leader might commit with the help of a
+    replica that forgot the newer term. So the term is kept when the data is removed. A returning replica starts in that
+    term as *suspect*, and has no vote until a leader has brought it up to date.
 
     Unlike the term of a disk that lost its tail, this term need not be raised. The previous replica acknowledged
     entries only in this term or earlier ones, so a leader of this or a later term that has committed an entry of its
@@ -206,7 +206,7 @@ class ReplicaRebuilder:
         damaged generation   |== what can still be read ==|x|====|   kept ............................ dropped
         new generation                                               | appends, or a snapshot | whole: suspect no more
 
-    Single entries could be fetched again and put back. But whatever damaged one row seldom stops there, the rows of
+    Single entries could be fetched again and put back. But damage is seldom limited to one row, the rows of
     four column families would have to be recreated for each entry, and a replica that has lost acknowledged entries
     must not vote meanwhile. A suspect replica already handles all of that, and a snapshot verifies everything that it
     brings. So the whole replica is fetched. That costs a copy of one partition, and leaves one recovery path instead of
@@ -218,7 +218,7 @@ class ReplicaRebuilder:
     The damaged data stays on disk until the new generation holds everything that was committed, so nothing is lost if
     the same damage appears everywhere (a bug, not a disk). A replica is rebuilt only if the others form a majority
     without it, because otherwise no leader could clear its suspect state; a partition with one or two replicas is left
-    as it is. It is rebuilt only once per process, because a disk that damages it again will not stop there.
+    as it is. It is rebuilt only once per process, because a disk that damages it twice is likely to keep doing so.
 
     The replica's own row (term, vote, configurations, generation) cannot be repaired this way. A rebuilt replica keeps
     its term and never votes twice in it only because of that row, which also tells it who the other members are and

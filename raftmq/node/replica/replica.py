@@ -1,8 +1,8 @@
 """One replica: it connects a group's Raft core to its log, its state machine and its waiting producers.
 
-This loop is called the *pump*, and is fully synchronous. Inputs (messages, proposals, ticks, completed syncs and reads)
-change its state, and ``advance`` then turns the core's output into writes, messages and reads. The simulator runs
-exactly this code.
+The replica's processing loop, called the *pump*, is fully synchronous. Inputs (messages, proposals, ticks, completed
+syncs and reads) change its state, and ``advance`` then turns the core's output into writes, messages and reads. The
+simulator runs exactly this code.
 
     step / propose / tick / persisted / read_done  ──>  advance(outbox)  ──>  Round (disk), frames (peers), reads
 
@@ -171,7 +171,7 @@ class Replica:
         self.halt(reason, is_damaged=True)
         return True
 
-    # -- what the owner wants to know ------------------------------------------------------------------------------
+    # -- status ----------------------------------------------------------------------------------------------------
 
     @property
     def is_out_of_service(self) -> bool:
@@ -404,7 +404,7 @@ class Replica:
         replays less."""
         self.flushed = self.machine.applied_index
         if self._is_switching:
-            return  # the state machine is of a generation that is gone
+            return  # the state machine belongs to a deleted generation
         self._put_rows(outbox)
         commit = self._safe_commit(self.machine.applied_index)
         if commit != self.row.commit_index:

@@ -106,7 +106,7 @@ class Round:
     """
 
     installed: tuple[tuple[GroupId, Generation], ...] = ()
-    """Replicas that go on from a snapshot, in this generation, once the round is durable."""
+    """The replicas that resume from a snapshot once the round is durable, each with its new generation."""
     written: tuple[Callable[[], None], ...] = ()
     """Callbacks to run when the round is written, whether or not it is durable."""
     queued_at = 0.0

@@ -12,8 +12,8 @@ It hides these pitfalls of the binding from its callers:
   nothing was applied, and becomes StorageStalled. So does a write for which the disk has no space, which is not even
   attempted.
 - After any other failed write or sync, the state on disk is unknown (a page whose fsync failed is marked clean). The
-  failure latches: every later call raises it again, as StorageExhausted if a resource had run out (shortage.py), and
-  otherwise as StorageError.
+  failure latches: every later call raises it again, as StorageExhausted if a resource had run out
+  (resource_exhaustion.py), and otherwise as StorageError.
 - ``close`` flushes only one family, and leaves the database locked while any handle lives. ``Database`` owns all
   handles.
 
@@ -77,7 +77,7 @@ _DAMAGED = (
 """Damage found by a read costs one replica. Damage found by a RocksDB compaction stops the node, now or at its next
 start."""
 _GARBAGE_SHARE_MIN = 10
-"""Less than a tenth of garbage is not worth copying the rest."""
+"""Live values are copied out of blob files only if at least a tenth of the data is garbage."""
 
 
 class Batch:
@@ -418,7 +418,7 @@ class Database:
         self._cursors.add(cursor)
         return cursor
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- closing -----------------------------------------------------------------------------------------------
 
     def close(self, *, flush: bool = True) -> None:
         """Flush every family, release every handle and close the database. After a failure, nothing is flushed.

@@ -3,13 +3,13 @@
 ::
 
     <data>/           mode 0700, locked (flock) while a store has it open
-      marker          tail marker (marker.py); made before the database, so that its absence means something
+      marker          the tail marker (tail_marker.py); created before the database, so a missing one means data loss
       marker.new      a marker being made
       db/             RocksDB
 
-The mode is set again at each open: before each start systemd gives the directory of ``StateDirectory=`` 0755, and
-Kubernetes gives a volume to the group of ``fsGroup``, with all that is in it. A volume's own root belongs to another
-user; where that one may be written, the node works in a directory of its own inside it, ``<data>/data/``.
+The mode is set again at each open, because systemd resets a ``StateDirectory=`` to 0755 before each start, and
+Kubernetes gives the ``fsGroup`` group access to a volume and all its contents. A volume's root directory belongs to
+another user. If it is writable, the node uses its own subdirectory, ``<data>/data/``.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ generation of a replica is one contiguous range in each family it has rows in::
     held     generation u64, key                rows of the compacted segment (records/segment.py)
     node     name                               rows of the node itself, opaque
 
-A generation lies in 0 .. 2**63 - 1, so that the one after it is a number too: it ends the range.
+A generation is at most 2**63 - 1, so that the next number still fits in a key and can serve as the end of its range.
 """
 
 from __future__ import annotations
@@ -133,4 +133,5 @@ def node_key(name: str) -> bytes:
 
 
 IDENTITY_KEY = b"\0identity"
-"""The store's own row in ``node``: written at every open, not to be reached through ``PutNode``."""
+"""The key of the disk's identity in the ``node`` column family. It is written at every open, and ``PutNode`` cannot
+overwrite it."""

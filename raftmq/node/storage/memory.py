@@ -1,9 +1,9 @@
 """A fast, deterministic in-memory ``interfaces.Store`` for the simulator, with fault injection.
 
-What a power cut does is decided by the caller: ``crash`` throws away what was not synced, except for a prefix of whole
-batches that the operating system may have written already, and on request also synced batches (a disk that lied, a log
-that was cut). ``reopen`` is the next start of the process. Identity, boot count, marker and suspicion work as in
-RocksStore, through the same code.
+The caller decides the effect of a power failure. ``crash`` discards unsynced writes, except for a prefix of whole
+batches that the operating system may already have written. On request it also discards synced batches, to simulate a
+disk that ignores fsync or a truncated write-ahead log. ``reopen`` simulates the next start of the process. The
+identity, boot count, tail marker and suspect flags use the same code as RocksStore.
 
 The state is an image plus a journal of the batches after it; ``_image`` is what reads see, ``Disk.base`` lags behind by
 the journal. Entries are immutable and shared, so that both together cost little more than one.

@@ -38,13 +38,14 @@ class Tuning:
     block_cache: int = 32 * MIB
     """Block cache size per family. This is RocksDB's default."""
     wal_total: int = 256 * MIB
-    """Memtables of small families never fill and would pin every write-ahead log: a restart after a crash
-    would then replay gigabytes."""
+    """Maximum total size of the write-ahead logs. Without it, small column families, whose memtables never fill, would
+    pin every log, and a restart after a crash would then replay gigabytes."""
     blob_from: int = 1024
-    """Larger payloads go to blob files: each byte is then written twice at most, not at every compaction."""
+    """Payloads above this size go to blob files, so that each byte is written at most twice and not at every
+    compaction."""
     blob_age_cutoff: float = 0.05
-    """Share of the oldest blob files whose live values a compaction rewrites. Low: a log is dropped in the order
-    in which it was written, so the oldest files are soon empty as a whole, and rewriting is waste."""
+    """Share of the oldest blob files whose live values a compaction rewrites. It is low because a log is trimmed in the
+    order in which it was written. The oldest files soon hold no live values, so rewriting them would be wasted work."""
 
     @classmethod
     def of(cls, capacity: int) -> Tuning:
@@ -89,7 +90,7 @@ def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
     options.set_write_buffer_size(tuning.data_memtable)
     options.set_max_write_buffer_number(tuning.data_memtables)
     if family is Family.PAYLOAD:
-        # Only here: a scan over keys with values in blob files reads the values, and `log` is there to be scanned.
+        # Only this family uses blob files, because even a key scan reads their values, and `log` must be cheap to scan.
         options.set_enable_blob_files(True)
         options.set_min_blob_size(tuning.blob_from)
         options.set_enable_blob_gc(True)

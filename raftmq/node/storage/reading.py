@@ -90,7 +90,7 @@ class StoredLogs:
         )
         batches: list[BatchRow] = []
         size, expected = 0, first
-        # `first` None and a row in the range: there are batches after `offset`, but none that holds it.
+        # If `first` is None and the range has a row, there are batches after `offset` but none contains it.
         with self._database.scans(limits) as (rows, payloads):
             for key, value in rows:
                 base, row = Offset(pair_number(key, generation)), decode_offset(value)
@@ -119,8 +119,8 @@ class StoredLogs:
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         """Return the base offset of the first batch appended at or after `wall_ms`.
 
-        The time index leads to the second in question, or, where its row was trimmed away with the first batches of
-        that second, to the log's first batch: no more than one second's rows are scanned.
+        The time index points to the requested second, or to the log's first batch if that second was partly trimmed. At
+        most one second's rows are scanned.
         """
         low, high = generation_range(generation)
         until = pair_key(generation, wall_ms // TIME_BUCKET_MS + 1)

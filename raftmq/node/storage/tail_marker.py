@@ -1,8 +1,9 @@
 """The tail marker: a small file beside the database that records how much of it was synced.
 
-RocksDB cannot tell a log that ends from a log that was cut: a write-ahead log with a flipped bit in its middle, or cut
-at a record's border, or gone, opens without an error, and synced writes are missing. A voter that lost such writes may
-vote committed entries away. So the number of the last synced write is kept in a second place and compared at open.
+RocksDB cannot detect a truncated write-ahead log. A log that has a flipped bit in its middle, was cut at a record
+boundary or was deleted opens without an error, although synced writes are missing. A voter that lost such writes could
+help elect a leader that lacks committed entries. So the sequence number of the last synced write is kept in a second
+file and compared at open.
 
 The file has two slots of 4 KiB, used in turn, so that a torn write leaves the other. A slot, big-endian::
 
@@ -41,7 +42,7 @@ class MarkerRecord:
     """One record (mark) in the tail marker file, which says how much of the database was synced. The marks of one disk
     are ordered, and a later one compares as greater.
 
-    ``groups`` is one more than the highest group that ever had a replica here (0: none had).
+    ``groups`` is one more than the highest group that ever had a replica on this disk, or 0 if there was none.
     """
 
     boot_count: BootCount

@@ -50,7 +50,7 @@ class LogReport:
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     dropped: int = 0
-    """Problems beyond PROBLEMS_MAX."""
+    """The number of problems that were not reported because of PROBLEMS_MAX."""
 
     def problem(self, text: str) -> None:
         if len(self.problems) < PROBLEMS_MAX:

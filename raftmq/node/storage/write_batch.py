@@ -128,7 +128,7 @@ class BatchBuilder:
         """The generations in the replica rows after this batch, or None for a deleted row."""
         self.term = Term(0)
         self.groups = 0
-        """Ceilings for the tail marker."""
+        """The upper bounds on terms and Raft groups for the tail marker."""
         self._stored_tails = tails
         self._stored_generations = generations
         self._logs: dict[Generation, LogChange] = {}

@@ -38,7 +38,8 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import DiskLevel, Frame, GroupMessage, LeaderNotice, LedSet, NodeHeartbeat, NodeHeartbeatAck
 
 NUMBER_MAX = 2**63 - 1
-"""Indexes, rounds, groups and stores stay below it, so that other languages and the disk format can hold them."""
+"""The upper bound on indexes, rounds, group ids and store ids, so that other languages and the disk format can hold
+them."""
 TERM_MAX = 2**48
 """No cluster reaches this term: at one election per millisecond it takes 8,900 years. A larger term is bogus, and could
 never be undone."""
@@ -67,8 +68,8 @@ class Lane(IntEnum):
     CONTROL = 2
     """Votes, responses and notices."""
     DATA = 3
-    """Appends, with entries or without: one that overtakes another is rejected for its previous index, and costs a
-    round trip."""
+    """All AppendEntries messages, including empty ones. They share a lane because one that overtakes another fails the
+    log consistency check, which costs a round trip."""
 
 
 @frozen
@@ -292,7 +293,7 @@ def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
     version = _number(wire.led_version, "version of a led set")
     since = _number(wire.led_since, "version of a led set")
     led = LedSet(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
-    # A level that only later versions know is worse than those known here.
+    # Treat an unknown disk level from a newer release as the worst known level.
     disk = DiskLevel(min(wire.disk_level, DiskLevel.FULL))
     wall_ms = _number(wire.wall_ms, "wall clock", WALL_MS_MAX)
     window_ms = _number(wire.downgrade_window_ms, "downgrade window")
@@ -419,7 +420,7 @@ def _decode_timeout_now(address: _Address, wire: peer_pb2.TimeoutNow) -> Message
     return TimeoutNow(*address)
 
 
-# A row for every kind of message: the class, its field in the oneof, and the two directions.
+# Each row has a message class, its field in the oneof, its encoder and its decoder.
 _BODIES: tuple[tuple[type[Message], str, Callable[[Any, Any], None], Callable[[_Address, Any], Message]], ...] = (
     (RequestVote, "request_vote", _fill_request_vote, _decode_request_vote),
     (VoteReply, "vote_reply", _fill_vote_reply, _decode_vote_reply),

@@ -1,8 +1,8 @@
 """Checks whether the process at an address is dead, right after a live stream to it has ended.
 
-Followers start an election if the result is GONE, so silence is not enough. A gRPC server always sends something back
-to the first message of a TLS handshake: its own one, or, in plain text, its HTTP/2 SETTINGS. A plain-text HTTP/2 proxy
-may close the connection instead, so it is greeted with the HTTP/2 preface.
+Followers start an election if the result is GONE, so a timeout alone never gives that result. A gRPC server always
+sends something back to the first message of a TLS handshake: its own handshake message or, on a plain-text port, its
+HTTP/2 SETTINGS. A plain-text HTTP/2 proxy may close the connection instead, so it is greeted with the HTTP/2 preface.
 
                                                     direct connection   through a proxy
     connection refused                              GONE                UNKNOWN: the proxy is down

@@ -146,7 +146,7 @@ class GrpcTransport:
         while self._closing:
             await asyncio.wait(self._closing)
 
-    # -- what links report -----------------------------------------------------------------------------------------
+    # -- link callbacks --------------------------------------------------------------------------------------------
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         if (peer := self._peers.get(node)) is not None:

@@ -15,7 +15,7 @@ from raftmq.errors import NoLeader, NotLeader, RaftmqError
 MARGIN_MS = 50
 """Minimum time reserved for the response to reach the caller."""
 CALL_MAX_MS = 300_000
-"""Longest that any call may take, whatever its deadline says; also what a call without a deadline gets."""
+"""Maximum duration of a call, regardless of its deadline. It also applies to calls without a deadline."""
 
 
 def answer_within_ms(remaining_ms: float | None) -> int:
@@ -39,7 +39,7 @@ class CallContext:
     caller: Caller
     """The caller's identity. It has no default, so that no call can omit it by accident."""
     forwarded: bool = False
-    """The call came from another node, which is the one hop it may take."""
+    """Whether another node forwarded the call. A call is forwarded at most once."""
     wait_for_leader: bool = True
     """Whether the call may wait for a leader. A pipelined request must not, or later ones would overtake it."""
 
@@ -74,11 +74,11 @@ class CallContext:
 LEADER_WAIT_MS = 5_000
 """Maximum wait for a leader. An election takes one to three seconds, but a lost quorum may never return."""
 UNKNOWN_NAME_WAIT_MS = 500
-"""How long a name that is not known here may still turn out to have been created at another node just now."""
+"""How long the lookup of an unknown name is retried, because another node may have just created it."""
 PAUSE_MS = (20, 100)
 """Range of the pause between retries. It is random, so that calls waiting for one leader do not retry together."""
 RESERVE_MS = 10
-"""An attempt that would have less time than this is not worth a pause."""
+"""A call is not retried if less than this time would be left after the pause."""
 
 
 class LeaderRetry:
@@ -92,7 +92,7 @@ class LeaderRetry:
     async def wait_after(self, error: RaftmqError, limit_ms: int = LEADER_WAIT_MS) -> None:
         """Sleep before retrying a call.
 
-        If its deadline or `limit_ms` has passed, raise `error` in the form that clients see.
+        If too little time is left before its deadline or within `limit_ms`, raise `error` in the form that clients see.
         """
         remaining = self._context.remaining_ms
         pause = self._rng.uniform(*PAUSE_MS)

@@ -63,7 +63,8 @@ from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.resource_limits import MemoryBudget
 
 BACKSTOP_MS = 20
-"""Grace period after the deadline before a handler is cancelled. A handler's own timeout error says more."""
+"""Grace period after the deadline before a handler is cancelled. It lets the handler raise its own, more specific
+timeout error."""
 CALLERS_CHECKED_EVERY_S = 2.0
 CATCH_UP_MS = 500
 _KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in ("Create", "Alter", "Delete"))
@@ -74,7 +75,7 @@ _USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
 """Methods that mark their topic as in use (``controller.unused_topics``). All other ways to read call one of them."""
 
 Answer = Message | bytes
-"""A response: bytes as another node wrote them, or a message that was made here."""
+"""A response, either serialized by another node or built by this node."""
 
 
 class CallDispatcher:
@@ -111,7 +112,7 @@ class CallDispatcher:
         """Install the handlers, once, before serving. They are set late because some of them call this dispatcher."""
         self.methods, self.streams = build_table(entries)
 
-    # -- one request, one response -----------------------------------------------------------------------------------
+    # -- unary calls -------------------------------------------------------------------------------------------------
 
     async def serve(
         self,
@@ -126,7 +127,7 @@ class CallDispatcher:
         """Parse the serialized request `data` for the method `name`, and return the response.
 
         `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
-        node, and `activity` is that of the client's connection. Raises RaftmqError; whatever else it raises is a bug.
+        node, and `activity` is that of the client's connection. Raises RaftmqError; any other exception is a bug.
         """
         method = self.methods.get(name)
         if method is None:
@@ -210,7 +211,7 @@ class CallDispatcher:
             try:
                 return await self._handle(method, request, context)
             except (NotReady, NotLeader):
-                pass  # this replica is behind: the leader is not
+                pass  # this replica is behind, so try the leader
         node = route(
             self._controller.node_id,
             leads=leads,
@@ -265,7 +266,7 @@ class CallDispatcher:
             return self._controller.controller()
         return self._local_partitions.leader_of(target.group)
 
-    # -- who is let in, and who answers ------------------------------------------------------------------------------
+    # -- authorization and routing -----------------------------------------------------------------------------------
 
     def admit_by(self, admission: Admission) -> None:
         """Set the admission policy. Call this before serving."""
@@ -384,14 +385,14 @@ class CallDispatcher:
                 except Unauthenticated as error:
                     stream.end(error)
                 except RaftmqError:
-                    pass  # this node cannot tell now; the next check may
+                    pass  # the session cannot be checked now; retry at the next check
 
     def end_streams(self) -> None:
         """End all streams at shutdown, letting each finish its in-flight requests."""
         for stream in self._open:
             stream.end(ShuttingDown("this node is shutting down: connect to another node"))
 
-    # -- requests of streams, and of this node itself ----------------------------------------------------------------
+    # -- stream requests and internal calls --------------------------------------------------------------------------
 
     async def call(self, name: str, request: Message, context: CallContext) -> Any:
         """Route and handle `request`, and return its response. Raises RaftmqError."""
@@ -410,7 +411,8 @@ class CallDispatcher:
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Try to start `request` on this node without creating a task. The response is passed to the callback `settle`.
+        """Try to start `request` on this node without creating a task. The callback `settle` later receives a function
+        that builds the response.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """

@@ -4,11 +4,11 @@
                          ├──> SubRequest ──> its leader ──┼──> merge ──> response
                          └──> SubRequest ──> its leader ──┘
 
-- **Retries**: each request is routed independently. Where a leader moves, its request is sent again, and no other.
+- **Retries**: each request is routed independently. If a leader changes, only the request for that leader is resent.
 - **Deadlines**: all requests share the call's deadline. None outlives the call.
 - **Errors**: each request ends with a response or a RaftmqError, and ``merge`` sees both. Two rules cover all methods:
-  either the answer has to be complete (``complete``, with ``until=is_error``: the first error ends the call), or it
-  reports errors partition by partition, and the call fails where every request has failed (``partial``).
+  either the response must be complete (``complete``, with ``until=is_error``: the first error ends the call), or it
+  reports errors partition by partition, and the call fails only if every request has failed (``partial``).
 """
 
 from __future__ import annotations

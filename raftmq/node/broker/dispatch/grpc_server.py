@@ -32,9 +32,10 @@ _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
     """Serves ``grpc.health.v1`` for load balancers and orchestrators, per service and for the whole node ("").
 
-    SERVING while the node listens, NOT_SERVING from the moment it begins to stop, so that watchers go elsewhere before
-    calls fail. The library's own servicer holds a lock while it writes to a watcher: one that does not read would keep
-    the node from stopping. Here a watcher waits for an event, and nothing waits for a watcher.
+    The status is SERVING while the node listens, and NOT_SERVING as soon as it begins to stop, so that watchers switch
+    to another node before calls fail. The gRPC library's own servicer holds a lock while it writes to a watcher, so a
+    watcher that does not read would block shutdown. In this class each watcher waits for an event, and nothing waits
+    for a watcher.
     """
 
     def __init__(self, services: Iterable[str]) -> None:
@@ -75,7 +76,8 @@ ANSWER_BYTES = 1024 * 1024
 """Estimated size of a response with records, used to check the memory budget in advance."""
 IDLE_MS = 600_000
 BARE_FACTOR = 2
-"""gRPC's own limits are this multiple of raftmq's. Errors between the two carry trailers; those above cannot."""
+"""gRPC's own limits are this multiple of raftmq's. A request above raftmq's limit gets an error with raftmq's trailers,
+but one above gRPC's limit gets only a bare status."""
 
 UNREAD_BYTES = 512 * 1024
 """Bytes that a client may send before its request is read, on a node with a memory limit."""
@@ -90,7 +92,7 @@ def server_options(
     unread = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", UNREAD_BYTES))
     return (
         *(unread if has_memory_limit else ()),
-        # Each takes a descriptor, and storage needs some. Further connections are refused; open ones go on.
+        # Each connection takes a file descriptor, and storage needs some too. Excess connections are refused.
         ("grpc.max_allowed_incoming_connections", max_connections),
         # Closing idle connections frees slots. The client reconnects transparently on its next call.
         ("grpc.max_connection_idle_ms", IDLE_MS),
@@ -98,7 +100,7 @@ def server_options(
         # Requests already bound their responses. A lower limit here would turn a response into an error without
         # trailers.
         ("grpc.max_send_message_length", -1),
-        # Two processes would share the port, and each lose half of the connections to the other.
+        # With port reuse, two processes could bind the same port, and each would get half of the connections.
         ("grpc.so_reuseport", 0),
         ("grpc.max_concurrent_streams", 1_024),
         ("grpc.server_handshake_timeout_ms", 10_000),
@@ -192,7 +194,7 @@ class ClientServer:
             self._dispatcher.end_streams()
             await server.stop(grace_s)
 
-    # -- what serves a call ------------------------------------------------------------------------------------------
+    # -- call handlers -----------------------------------------------------------------------------------------------
 
     async def _admit(self, name: str, context: Context) -> bool:
         """Identify the caller before any of the request is read."""
@@ -234,7 +236,7 @@ class ClientServer:
                 budget.give(size)
             answer = len(response)
             budget.take(answer)
-            # gRPC holds the answer until the client has taken it, however long that takes.
+            # gRPC keeps the response in memory until the client has read it, however long that takes.
             context.add_done_callback(cast(Any, lambda _: budget.give(answer)))
             return response
 

@@ -15,7 +15,7 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 
 T = TypeVar("T")
 FORMER_LEADER_S = 0.5
-"""How long a leader that was replaced may still take to answer."""
+"""How long to keep waiting for a response from a leader that has been replaced."""
 
 
 class LeaderWatch:

@@ -1,7 +1,7 @@
 """The table of methods: one entry for every method of the public services, by its full name.
 
-gRPC and ``Peer.Forward`` both call through it. It is built from the descriptors, so a method of a ``.proto`` that
-is not implemented stops the node at its start instead of surprising a client.
+gRPC and ``Peer.Forward`` both call through it. It is built from the descriptors, so an unimplemented ``.proto`` method
+stops the node at startup instead of failing a client's call later.
 """
 
 from __future__ import annotations
@@ -46,16 +46,17 @@ class Target:
 
     group: GroupId
     limit_ms: int
-    """How long the call may take at most, by what the request itself says."""
+    """The call's time limit, derived from the request."""
     no_forward: bool = False
     amended: bool = False
-    """The request was completed (its partition chosen): the next node must get it as it is now."""
+    """Whether routing modified the request by choosing its partition. It must then be serialized again for
+    forwarding."""
     reroute: Callable[[], Responders] | None = None
     """Routes the request again before a retry, if any partition will do or its partitions may have changed leaders.
     Without it, retries go to the leader of this group.
     """
     any_replica: bool = False
-    """A replica that follows may answer too, if it is in sync."""
+    """Whether an in-sync follower may also serve the request."""
     topic_id: int = 0
     """The id of the topic that a reader started on, so that a stream stays with it, or 0 if it does not matter."""
 

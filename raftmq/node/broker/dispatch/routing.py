@@ -1,13 +1,13 @@
 """Routing of calls that only a leader can handle, and forwarding to that leader.
 
-``route`` is a pure function. Any node takes any call and forwards it at most once. The first line that fits decides::
+``route`` is a pure function. Any node accepts any call and forwards it at most once. The first matching rule applies::
 
     this node leads                                this node
     no leader is known                             NO_LEADER           (an election takes a second or two)
     came by Peer.Forward, or must not be forwarded NOT_LEADER          (names it)
     another node leads                             that node
 
-A node that believes itself to be the leader without leading (it has just stepped down) knows no leader.
+A node that has just stepped down may still have itself recorded as the leader. That counts as no known leader.
 
     first node                                 second node
     Forwarder ── Peer.Forward ──────────────>  PeerServer ──> CallDispatcher.serve(forwarded=True)

@@ -1,7 +1,7 @@
 """Shared stream handling: reading, sending, credit, and ending a stream from either side.
 
-A stream's handler is one task that sends; a second one reads, because a client may send at any moment. Reader errors
-and node shutdown reach the handler through ``Stream.end``.
+A stream's handler runs in one task that sends responses. A second task reads requests, because a client may send at any
+moment. Reader errors and node shutdown reach the handler through ``Stream.end``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from raftmq.node.broker.security.quotas import Allowance
 
 T = TypeVar("T")
 Send = Callable[[bytes], Awaitable[None]]
-"""Writes one serialised response. Returns when gRPC has taken it, which it does not while the client reads nothing."""
+"""Writes one serialised response. It returns once gRPC has accepted the response, so it blocks while the client is not
+reading."""
 
 
 CheckCaller = Callable[[], Awaitable[object]]
@@ -112,8 +113,8 @@ CREDIT_MAX = 2**63 - 1
 class Credit:
     """Flow-control credit in items and bytes. Grants add up.
 
-    A dimension that was never granted is unlimited, but nothing is sent before the first grant. The message that
-    exhausts a balance is sent whole, so a balance can go negative once.
+    A kind of credit (records or bytes) that was never granted is unlimited, but nothing is sent before the first grant.
+    The message that exhausts a balance is sent whole, so a balance can go negative once.
     """
 
     def __init__(self) -> None:

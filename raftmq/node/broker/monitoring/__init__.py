@@ -1,10 +1,10 @@
 """The Monitoring service: the cluster's current state, its last hour, alerts and diagnostics.
 
-    sampling (every 10 s) ──> history ──┐
-    replicas, coordinator, queues ──> activity ──> service ──> Monitoring.* over gRPC, and the console's JSON
-    all nodes' responses ───> overview ─┤
-                     explaining, alerts ┤
-    the partition's log ──> tracing ────┘
+    samples (every 10 s) ──> metric_history ────┐
+    replicas, coordinator, queues ──> activity ─┼──> service ──> gRPC responses, and the console's JSON
+    all nodes' responses ──> overview ──────────┤
+    diagnostics, alerts ────────────────────────┤
+    the partition's log ──> record_trace ───────┘
 
 ``record_search`` and ``dead_letters`` implement their own methods, for topic records and queue messages.
 ``queue_history`` keeps each queue's depth and rates, and ``dead_letter_queues`` finds the topics that receive dead

@@ -1,7 +1,7 @@
 """Diagnostics for the cluster, a partition, a node or an operation: cause, evidence and next steps.
 
 These are pure functions. Each reports the most severe cause that applies. A suggested command never deletes,
-acknowledges or skips a committed message, because operators run advice without reading it twice.
+acknowledges or skips a committed message, because operators may run it without checking.
 """
 
 from __future__ import annotations

@@ -115,7 +115,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
     if named is not None:
         open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and its marker is on the way
         return HangingTransaction(at, named.id, open_ms) if open_ms >= SHORT_MS else None
-    # It may have ended a moment ago: then the producer has none there now.
+    # The transaction may have just ended, in which case the producer has no open one in this partition.
     return None if await _producer(calls, context, at) is None else HangingTransaction(at, "", 0)
 
 

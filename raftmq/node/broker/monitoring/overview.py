@@ -82,7 +82,7 @@ class ClusterSnapshots:
         except RaftmqError as error:
             return error.message
         if self._without_topics:
-            del answer.topics[:]  # as nodes of earlier releases send them
+            del answer.topics[:]  # older nodes send them anyway
         return answer if answer.header.node_id == node else "the node that forwards the request runs too old a release"
 
 

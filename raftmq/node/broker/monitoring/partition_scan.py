@@ -50,7 +50,7 @@ class Scan:
             response.records.extend(found if search.oldest_first else reversed(found))
             response.searched += searched
             rest.first, rest.end = (first + size, rest.end) if search.oldest_first else (rest.first, first)
-            if searched or not is_listing:  # gaps, as compaction leaves them, do not make a page empty
+            if searched or not is_listing:  # compaction gaps must not produce an empty page
                 left -= size
             step = min(4 * step, STEP_MAX if searched or not is_listing else NEWEST_MAX)
             if is_listing and self._bytes >= LISTED_BYTES / 2:

@@ -31,7 +31,7 @@ from raftmq.v1 import broker_pb2, monitoring_pb2
 
 SEARCH_MS = 8_000
 BOUNDS_MS = 3_000
-"""A partition without a leader does not keep the others from being searched."""
+"""Time limit for looking up offset ranges, so that a partition without a leader does not block the search."""
 PART_BYTES = 256 * 1024
 """Size of one read, which bounds how much is decoded without yielding to the event loop."""
 TOPICS_AT_ONCE = 4

@@ -2,9 +2,9 @@
 
     append ──> the record's entry ──> grants and settlements in later entries ──> current state in each group
 
-The log holds each grant with the worker's name and a secret, and each settlement with the same secret and its offsets,
-so the two are joined on the secret. The log does not say which records a grant delivered, so an unsettled delivery
-shows only in the group's current state.
+The log holds each lease grant with the worker's name and a secret, and each settlement with the same secret and its
+offsets, so the two are joined on the secret. The log does not say which records a grant delivered, so an unsettled
+delivery shows only in the group's current state.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class RecordTrace:
     events: list[tuple[int, QueueId, Kind, str, str]] = field(default_factory=list)
     """(wall milliseconds, queue group, kind, worker, detail)."""
     scanned_ms: int = 0
-    """Stamp of the last entry that was looked at."""
+    """The timestamp of the last scanned entry."""
     _leases: dict[bytes, _Lease] = field(default_factory=dict)
 
     def read(self, entries: Iterable[LogEntry]) -> None:

@@ -21,7 +21,7 @@ class QueueSample:
 
     parked: int
     is_idle: bool
-    """Messages are ready, and no worker has any."""
+    """Whether messages are ready but no worker holds any."""
     done: int
     recent: Sequence[int] = ()
     """The age, in samples, of each message parked within the last `SAMPLES`. It is needed only without a history."""

@@ -3,11 +3,11 @@
 A message that one topic accepted always fits a dead-letter topic with the same size limit. A copy that is too large is
 compressed, then loses some or all of its dead-letter headers, and finally its message id.
 
-Cycles are broken as follows. The copy of an expired or overflowed message lists the topics in which that has happened
-since a worker last failed it (``PATH``), and is sent to none of them. Every further hop therefore needs a worker or a
-new topic.
+Dead-letter cycles are broken as follows. The ``PATH`` header of a copy lists the topics in which the message has
+expired or overflowed since a worker last rejected it, and such a copy is not sent to any of them. Every further hop
+therefore needs a worker or a new topic.
 
-A copy is sealed, and the dead-letter headers of a record without a valid seal are not believed
+Each copy carries a signature (a seal), and the dead-letter headers of a record without a valid seal are not trusted
 (``records.header_seals``).
 """
 
@@ -66,7 +66,7 @@ class DeadLetter:
     record: types_pb2.Record
     """The original record."""
     reason: str
-    """The word given to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
+    """The reason passed to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
     message_id: str
     """The deduplication id, which is the same on every leader. A message that is parked again gets a new one."""
     partition: int = 0
@@ -128,8 +128,8 @@ class Copies:
     def shares(self, letter: DeadLetter) -> bool:
         """Return whether a dead letter's copy may be sent in the same produce request as other copies.
 
-        A message that a worker failed goes to a dead-letter topic alone, so its own id deduplicates it whatever happens
-        to the others.
+        A message that a worker failed to process is sent to a dead-letter topic in its own request, so that its own
+        message id deduplicates it regardless of what happens to other messages.
         """
         return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
 
@@ -207,7 +207,8 @@ class Copies:
         """Build the copy of a dead letter: add the `about` headers, and drop the original's delivery schedule and
         expiry.
 
-        A message can pass through an exchange any number of times, so it keeps only the headers of its last parking.
+        A message can pass through an exchange any number of times, so it keeps only the headers from the last time that
+        it was dead-lettered.
         """
         original, settings = letter.record, self._settings
         # The content of batches is not checked when they are appended: values out of range must not prevent the copy.

@@ -28,7 +28,7 @@ class QueueGroupMethods:
             "Queue.ListGroups": MethodHandler(self.list_groups, reads=True),
         }
 
-    # -- finding -----------------------------------------------------------------------------------------------------
+    # -- lookups -----------------------------------------------------------------------------------------------------
 
     def group(self, topic: str, name: str) -> QueueGroupRecord:
         """Look up a queue group in this node's metadata.

@@ -6,7 +6,8 @@ Nothing is acknowledged before its copy is committed, so no message is lost. If 
 appends the copy with the same id, and the destination drops it within its deduplication window.
 
 All calls are made with the caller's permissions, so a forged origin would let a publisher write with them. A message
-therefore moves only if a seal vouches for its origin, and only to a queue that sends its dead letters here.
+therefore moves only if a valid signature (a seal) proves its origin, and only to a queue that sends its dead letters
+here.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ RELEASE_MS = 5_000
 BATCH_MESSAGES = 500
 BATCH_BYTES = 512 * 1024
 HELD_MAX = 5_000
-"""The maximum number of messages that a call passes over. It holds their leases, so as not to receive them again."""
+"""Maximum number of messages that a call skips. It keeps their leases, so that it does not receive them again."""
 _SOURCE_TOPIC = DEAD_LETTER_PREFIX + "topic"
 _SOURCE_PARTITION = DEAD_LETTER_PREFIX + "partition"
 _ORIGIN_HEADERS = frozenset((_SOURCE_TOPIC, _SOURCE_PARTITION, LAST_DEATH_QUEUE, DEATH_VALID_IN))

@@ -1,14 +1,14 @@
 """Ack, Release, Retry, Park, Extend and AckAndPublish: settling and extending leased messages.
 
 A token names its partition. A request with tokens of several partitions is split into one for each, which succeeds or
-fails independently; a token whose lease is over fails alone.
+fails independently; a token whose lease has ended fails without affecting the others.
 
 An Ack in a transaction reserves the messages: the transaction's marker in the same partition then acknowledges or
 releases them.
 
 AckAndPublish acknowledges messages of one partition and appends records to it, as one entry of its log. The batch gets
 a message id derived from the tokens, so a repeated call is a duplicate whatever has happened to the leases since.
-Neither can be guessed from the other.
+The id and the tokens cannot be guessed from each other.
 """
 
 from __future__ import annotations

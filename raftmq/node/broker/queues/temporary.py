@@ -18,7 +18,7 @@ from raftmq.v1 import queue_pb2
 METHOD = "/raftmq.v1.Queue/ListTemporaryQueues"
 LISTED_MAX = 1_000
 NODE_MS = 2_000
-"""How long another node may take."""
+"""Timeout for another node's response."""
 
 
 class TemporaryQueueMethod:

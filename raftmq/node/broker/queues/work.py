@@ -28,11 +28,11 @@ from raftmq.node.net.interceptor import told
 from raftmq.v1 import queue_pb2
 
 POLL_MS = 20_000
-"""How long one Receive waits; the client notices nothing of the next one."""
+"""How long one internal Receive waits for messages. The next one follows transparently to the client."""
 MESSAGES_MAX = 1_000
 """Maximum number of messages in one response."""
 SETTLING_MAX = 64
-"""Requests in flight that settle messages. Beyond that the stream is not read."""
+"""Maximum number of settlement requests in flight. At the limit, the stream is not read."""
 PUBLISHED_MAX = 64
 PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the AckAndPublish requests in flight. A single request may be larger."""
@@ -88,7 +88,7 @@ class _Worker:
         """AckAndPublish requests in flight, with their sizes."""
         self._sending = asyncio.Lock()
         self._is_single = False
-        """The group has one active worker."""
+        """Whether the group allows only a single active worker."""
 
     async def check(self) -> None:
         """Validate the subscription."""

@@ -59,7 +59,8 @@ class Admission:
     def trusts(self, stream: str, caller: Caller) -> bool:
         """Return whether `caller` is authorized to use the streaming method `stream` on at least one resource.
 
-        If not, the caller cannot reserve memory through that stream.
+        The result is False for methods that are allowed before authentication. A caller for which it is False cannot
+        reserve memory through that stream.
         """
         if stream in UNAUTHENTICATED_METHODS:
             return False

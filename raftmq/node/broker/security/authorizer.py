@@ -2,7 +2,7 @@
 
 ``NEEDS`` has a row for every method, and a test compares the rows with the services. A method without a row is denied
 to everyone except the cluster itself. Checks use only names and never look the resources up, so a resource that the
-caller may not describe gets the same error as a missing one, in the same time.
+caller may not describe gets the same error as a missing one, with the same response time.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> boo
     """Return whether a user is replacing their own password.
 
     Adding a first password does not count, because it would turn a temporary certificate or token into permanent
-    access. So would a stolen session, so this raises Unauthenticated unless the user authenticated moments ago. Clients
-    then log in again and retry.
+    access. A stolen session could gain permanent access in the same way, so this raises Unauthenticated unless the user
+    authenticated moments ago. Clients then log in again and retry.
     """
     if not request.replace or request.name != caller.name:
         return False
@@ -186,7 +186,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Exchanges.Unbind": (_exchange(ALTER),),
     "Exchanges.ListExchanges": SIGNED_IN,
     "Exchanges.TraceRoute": (_exchange(DESCRIBE),),
-    "Exchanges.Publish": (_exchange(WRITE),),  # whoever bound the topics was allowed to write there
+    "Exchanges.Publish": (_exchange(WRITE),),  # creating a binding already required WRITE on its topic
     "Queue.Receive": (Need(READ, GROUP, "group"), _topic(READ)),
     "Queue.Work": SIGNED_IN,  # it receives, and each message that settles is a call of its own
     "Queue.Ack": _WORK,
@@ -203,7 +203,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     ),
     "Queue.DeleteGroup": (Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.ListGroups": (_topic(DESCRIBE),),
-    "Queue.ListTemporaryQueues": SIGNED_IN,  # each node leaves out what may not be seen
+    "Queue.ListTemporaryQueues": SIGNED_IN,  # each node omits queues that the caller may not see
     "Queue.DescribeGroup": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.Redrive": _ALTER_QUEUE,
     "Queue.DropParked": (*_ALTER_QUEUE, _removal(destructive_requests.passes_nothing_over)),
@@ -346,7 +346,7 @@ class Authorizer:
             PUBLISH,
             ACK_AND_PUBLISH,
         }
-        """Methods whose answers have to pass ``answer``."""
+        """Methods whose responses must go through ``answer``."""
         self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
         """The waiting calls, each with the check to repeat when rules change."""
 
@@ -414,8 +414,8 @@ class Authorizer:
     def notes(self, method: str, *, forwarded: bool) -> bool:
         """Return whether this node writes the call to the audit log.
 
-        Normally the node that the client called does. Changes to users and rules are also audited where they are
-        decided, because the forwarding node may keep no audit log or may not belong to the cluster.
+        Normally the node that the client called writes the entry. Changes to users and rules are also audited where
+        they are decided, because the forwarding node may keep no audit log or may not belong to the cluster.
         """
         return method in (self._of_access if forwarded else self.administrative)
 
@@ -440,7 +440,7 @@ class Authorizer:
         else:
             self.audit.changed(event)
 
-    # -- answers -----------------------------------------------------------------------------------------------------
+    # -- responses ---------------------------------------------------------------------------------------------------
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
         """Await `answer`, the response to `request`, and remove the rows that `caller` may not describe.
@@ -466,7 +466,7 @@ class Authorizer:
         return response
 
     def sees(self, caller: Caller) -> Sees:
-        """Return whether `caller` has DESCRIBE permission on the resource with this type and name."""
+        """Return a predicate that says whether `caller` may describe a resource, given its type and name."""
         return everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
 
     async def serve_stream(self, method: str, caller: Caller, serving: Awaitable[None]) -> None:
@@ -521,7 +521,7 @@ def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
 def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
     """Build the error for a denied call. Unless `is_known` is true, the error does not reveal whether `name` exists.
 
-    `is_known` means that the caller may know that, or once knew it.
+    `is_known` means that the caller is allowed to know whether it exists, or once was.
     """
     resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
     if need.missing is not None and not is_known:

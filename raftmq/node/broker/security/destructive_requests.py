@@ -81,8 +81,8 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
-    """Return whether the `wanted` settings discard unprocessed messages sooner than `present`, or drop their dead
-    letters.
+    """Return whether the `wanted` settings discard unprocessed messages sooner than `present`, or drop messages that
+    `present` would dead-letter.
     """
     if any(
         getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")

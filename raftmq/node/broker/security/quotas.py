@@ -85,9 +85,9 @@ class Quotas:
         self.refused: Counter[str] = Counter()
         """Requests refused with QUOTA_EXCEEDED, by the quota's name."""
         self.delayed: Counter[str] = Counter()
-        """Messages of streams that had to wait."""
+        """Counts of stream messages that a quota delayed."""
         self.held: OrderedDict[str, tuple[float, str]] = OrderedDict()
-        """Clients that were refused or delayed: when last, and the quota's name."""
+        """The throttled clients, each with the time of its last rejection or delay and the quota's name."""
         self._controller = controller
         self._now = now
         self._buckets: OrderedDict[str, tuple[ClientQuotaSet, dict[str, Bucket]]] = OrderedDict()
@@ -167,7 +167,7 @@ class Quotas:
             self._charge(client, "produce_bytes_per_s", size)
 
     def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
-        """Return the name of the client's most exceeded quota, and the seconds until it recovers."""
+        """Return the name of the exceeded quota that takes longest to recover, and that time in seconds."""
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0

@@ -80,9 +80,9 @@ Breathe = Callable[[], None]
 
 @frozen
 class CompactionStep:
-    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment,
-    remove tombstones, or remove records below the log start. It is planned against the segment as it was at that
-    time."""
+    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment (F
+    in the module docstring rises), remove tombstones (T rises), or remove records below the log start (L rises). It is
+    planned against the segment as it was at that time."""
 
     generation: Generation
     segment: SegmentRow
@@ -145,7 +145,7 @@ class _SliceBuilder:
         """Net changes to the segment's totals."""
         self._steps = 0
 
-    # -- F -----------------------------------------------------------------------------------------------------------
+    # -- moving entries into the segment (F) -------------------------------------------------------------------------
 
     def with_entries(self) -> Slice:
         """Move the records of the next log entries into the compacted segment. They are first reduced to the latest
@@ -212,7 +212,7 @@ class _SliceBuilder:
         if old.is_deletion:
             self._rows.append((deletion_key(old.offset), None))
 
-    # -- T and L -----------------------------------------------------------------------------------------------------
+    # -- removing tombstones and trimmed records (T and L) -----------------------------------------------------------
 
     def without_deletions(self) -> Slice:
         """Remove the next tombstones that have been kept long enough."""
@@ -258,7 +258,7 @@ class _SliceBuilder:
                 break
         return found
 
-    # -- all ---------------------------------------------------------------------------------------------------------
+    # -- shared helpers ----------------------------------------------------------------------------------------------
 
     def _count(self, records: int, size: int, digest: bytes) -> None:
         self._records += records

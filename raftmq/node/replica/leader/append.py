@@ -34,7 +34,7 @@ class Acks(IntEnum):
         QUORUM   the entry is committed and applied
         ALL      QUORUM, and every replica in sync holds it durably
 
-    A wait ends exactly once: by its condition, by its deadline, or because leadership was lost.
+    A request completes exactly once: when its condition holds, at its deadline, or when leadership is lost.
     """
 
     ALL = 1

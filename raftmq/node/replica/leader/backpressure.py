@@ -31,7 +31,7 @@ PartitionOf = Callable[[GroupId], tuple[str, PartitionId] | None]
 
 @frozen
 class Full:
-    """Records that a partition was full when records arrived."""
+    """An overflow event: a produce request arrived while the partition was full."""
 
     at: Tick
     overflow: Overflow

@@ -11,9 +11,9 @@ enforced at each append. With groups it bounds consumer lag. Transaction markers
 
 A queue group may have its own limit on its backlog (``QueueGroupDepth``). A batch must fit within that limit too.
 
-A limit is strict: a leader knows no later log start than its followers, and appends nothing that would exceed the
-limit. So with policies that reject, the log from its start on is within the limit then in force, on every replica and
-after each entry.
+A limit is strict. The log start that the leader knows is never later than that of its followers, and the leader appends
+nothing that would exceed the limit. So with policies that reject, the log from its start on is within the limit then in
+force, on every replica and after each entry.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ from raftmq.settings import DepthLimit, Overflow
 
 RETRY_AFTER_MS = 100
 _SHARE_BASE, _SHARE_WHOLE = BASIC_PRIORITY_MAX + 2, 2 * (BASIC_PRIORITY_MAX + 1)
-"""Priority p is accepted up to (p + 11) / 20 of the limit. From 9 on, or in an empty partition, all of it is used."""
+"""A batch of priority p is accepted up to (p + 11) / 20 of the limit. With priority 9 or higher, or in an empty
+partition, it may use the whole limit."""
 SAMPLED_UP_TO = 2
-"""Samples are taken up to twice the limit."""
+"""Under the sampling overflow policy, the backlog may grow to this multiple of the limit."""
 
 
 class Overflows:

@@ -199,8 +199,8 @@ class PartitionLeader:
         self._shared_index = LogIndex(0)
         """The newest shared entry. While it is uncommitted, the next one is filled."""
         self._shared_at, self._shared_in_flight, self._commit_ticks, self._shared_by = now, False, 0, 0
-        """When that entry was appended, whether it is not committed yet, how long the last one took to its commit, and
-        how many requests share it."""
+        """The append time of the newest shared entry, whether it is still uncommitted, the commit latency of the last
+        committed one, and the number of requests that share it."""
 
     @property
     def current(self) -> bool:

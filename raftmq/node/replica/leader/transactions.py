@@ -1,15 +1,16 @@
 """Tracks the registration (enlistment) of a partition with transaction coordinators during one leader term.
 
-A transaction may write only to partitions that its coordinator knows about. Otherwise nothing would ever end it there,
-and readers would wait forever. So the first batch waits while the coordinator is notified::
+A transaction may write only to partitions that are registered (*enlisted*) with its coordinator. Otherwise the
+partition would never get a commit or abort marker, and readers would wait forever. So the first batch waits while the
+coordinator is notified::
 
     batch ──> not known here ──begin──> Enlistment ──coordinator: enlisted──> appended
                                             └── void, if the end of the transaction comes first
 
-The coordinator sends the end to every partition that was enlisted, also where nothing was appended. An end, whether
-newly written or already known, voids the enlistments that are waiting in this term. A batch that would follow it has to
-enlist again, and learns from the coordinator that its transaction is over. In another term no enlistment of this one
-counts. So each batch lies before the end of its transaction, or not in the log at all.
+The coordinator sends its commit or abort decision to every enlisted partition, even if nothing was appended there. That
+decision, whether newly written or already known, invalidates the pending enlistments of this term. A later batch must
+enlist again, and then learns from the coordinator that its transaction is over. Enlistments do not carry over to
+another term. So each batch either precedes its transaction's marker or is not in the log at all.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 does no I/O.
 
 A group knows the sizes of the records that it has enqueued. A limit that rejects producers must also count the newest
-batches, which it has not, so the leader notes their sizes when it admits them.
+batches, which are not enqueued yet, so the leader records their sizes when it admits them.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ from raftmq.core.raft.messages import Message
 
 GROUPS_MAX = 256
 OF_GROUP_MAX = 4
-"""A pre-vote, a vote and the first entry are all that a new leader sends without a response."""
+"""Maximum number of buffered messages per group. Without a response, a new leader sends only a pre-vote request, a vote
+request and its first entry."""
 
 
 class EarlyMessages:

@@ -131,11 +131,11 @@ class AdaptiveTimeout:
             for node, answers in self._answers.items()
         }
         there = sorted(self._of[node] for node in nodes if heartbeats.silence(node, now) <= self._most)
-        # With this node the quickest half of the others is a majority.
+        # This node and the fastest half of the others form a majority.
         self._majority = there[min((len(nodes) + 1) // 2, len(there)) - 1] if there else self._timeout(own)
         self.shortest = min([self._majority, *self._of.values()])
 
-    # -- heartbeats and their answers --------------------------------------------------------------------------------
+    # -- heartbeats and acknowledgements -----------------------------------------------------------------------------
 
     def may_beat(self, node: NodeId, now: Tick) -> bool:
         """Return whether a due heartbeat should be sent to `node`. A node that is sent more messages than it reads

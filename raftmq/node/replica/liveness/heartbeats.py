@@ -1,10 +1,10 @@
 """Heartbeats between nodes instead of replicas, so that their cost does not grow with partitions times peers.
 
 Every interval a node sends each other node one heartbeat. It names the version of the sender's *led set* for that
-receiver: the groups that the sender leads and the receiver holds, with their terms. The list itself travels only while
-the receiver holds another version, and then, as a rule, only what has changed (``leadership_deltas``). The receiver
-follows those groups' leaders as long as the node is heard; a follower's timer checks when the node was last heard only
-when it fires (``leader_contact``).
+receiver: the groups that the sender leads and the receiver holds, with their terms. The set itself is sent only while
+the receiver has a different version, and usually as a delta (``leadership_deltas``). The receiver treats those groups'
+leaders as alive for as long as it hears from their node. A follower's election timer checks the time of the last
+heartbeat only when it fires (``leader_contact``).
 
 The acknowledgement says which version is held now, and *disputes* the groups whose leader the receiver does not follow:
 its own term is higher, or it has no such replica. A leader counts a follower as alive only if that follower's node
@@ -12,7 +12,7 @@ acknowledged a version that holds the group and does not dispute it (``follower_
 went on to another term steps down, as Raft's check-quorum requires. An acknowledgement that carries nothing new is sent
 with the receiver's next heartbeat.
 
-The module is pure: time comes in as ticks, frames go out as values.
+This module does no I/O. Callers pass in the time and send the returned frames.
 """
 
 from __future__ import annotations
@@ -315,7 +315,7 @@ class NodeHeartbeats:
         else:
             peer.disputed.pop(group, None)
 
-    # -- questions ---------------------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------------
 
     def last_contact(self, replica: Replica, member: ReplicaId) -> Tick:
         """Return when `member` was last known to follow the local leader, or to lead the local follower."""
@@ -366,7 +366,7 @@ class ReplicaTimers:
 
     An idle group would still be ticked once per election timeout, only to find that its leader or its followers are
     alive. A thousand groups would cause a thousand separate wake-ups per second. So a group whose tick had no effect
-    *rests* on the nodes that it depends on:
+    suspends its timer while the nodes that it depends on are alive. The group is said to *rest* on these nodes:
 
         heap ──due──> tick ──nothing──> resting on nodes ──one is silent or less trusted; or an input──> heap
 

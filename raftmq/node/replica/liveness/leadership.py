@@ -1,8 +1,8 @@
 """Tracks the groups that this node leads, announces leaders to all nodes, and limits concurrent elections.
 
-A leadership ends before any message for its successor is sent: the node first stops vouching for the group in its
-heartbeats, then fails the waiting requests. Leader notices serve only routing. They tell a node without a replica where
-to forward a call.
+A leadership ends before any message for its successor is sent: the node first removes the group from its heartbeats,
+then fails the waiting requests. Leader announcements (notices) are used only for routing. They tell a node without a
+replica where to forward a call.
 """
 
 from __future__ import annotations
@@ -168,7 +168,8 @@ class LeaderTable:
         self.led: dict[GroupId, Replica] = {}
         """The groups that this node leads."""
         self.coordinated: dict[GroupId, Replica] = {}
-        """The internal groups among them: the controller's, and those for consumer groups and transactions."""
+        """The internal groups that this node leads: the controller's, and those for consumer groups and
+        transactions."""
         self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
         """Number of notices accepted so far."""

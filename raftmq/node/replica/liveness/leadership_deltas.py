@@ -28,7 +28,7 @@ class LedGroups:
         self.version = version
         self.terms: dict[GroupId, Term] = {}
         self.added_in: dict[GroupId, int] = {}
-        """The version from which on each group has its term."""
+        """The version in which each group was added with its current term."""
         self._since = version
         self._changed_in: dict[GroupId, int] = {}
         """All groups that have changed after version `_since`, with their last change."""

@@ -1,21 +1,21 @@
 """The leader's side of queue groups: it tracks the waiting workers and proposes log entries for them.
 
-    local_queues          finds the leader of a partition's queues, or of one group
-    └ queue_leader        one partition, one term: batches concurrent requests into one log entry
-      ├ group_leader      one group: serves receive calls and grants leases
-      │ ├ lookahead       enqueues new records into the group
-      │ ├ sweeper         removes records that expire, overflow or are purged
-      │ ├ worker_line     chooses the worker of a group with a single active worker
-      │ ├ scope           ties delivery tokens to one group of one cluster
-      │ ├ settling        transactional acknowledgements, lease extensions and statuses
-      │ └ peek            inspects records, and redrives or drops parked ones
-      ├ pending_receives  waiting receive calls, and those that a client may retry
-      └ records           decodes records once for all workers
-    requests              the request and result types
-    settings              a group's settings as a partition stores them
-    maintenance           periodic work, whether or not a worker calls
+    queue_leaders               finds the leader of a partition's queues, or of one group
+    └ queue_leader              one partition, one term: batches concurrent requests into one log entry
+      ├ group_leader            one group: serves receive calls and grants leases
+      │ ├ lookahead             enqueues new records into the group
+      │ ├ expiry_sweeper        removes records that expire, overflow or are purged
+      │ ├ single_active_worker  chooses the worker of a group with a single active worker
+      │ ├ lease_scope           ties delivery tokens to one group of one cluster
+      │ ├ settling              transactional acknowledgements, lease extensions and statuses
+      │ └ peek                  inspects records, and redrives or drops dead letters (parked records)
+      ├ pending_receives        waiting receive calls, and those that a client may retry
+      └ records                 decodes records once for all workers
+    requests                    the request and result types
+    settings                    a group's settings as a partition stores them
+    maintenance                 periodic work, whether or not a worker calls
 
-This package decides nothing about any message. Log entries hold requests, which every replica decides identically when
-it applies them (``raftmq.core.partition.queues``). Only the waiting callers are kept here, and they end with the
+This package never changes a message's state itself. Log entries hold requests, which every replica decides identically
+when it applies them (``raftmq.core.partition.queues``). Only the waiting callers are kept here, and they end with the
 leadership.
 """

@@ -1,8 +1,9 @@
 """Removes the records of a queue group that expire, exceed its limit or are purged.
 
-The sweeps that affect a call run before it is served, so no grant includes a record that was expired or over the limit
-when its call arrived. Calls that were already waiting get new records first. Without calls, a single timer runs the
-sweeps when they are due, at most once every REST_S, so a group with nothing due costs nothing.
+A *sweep* is a log operation that removes records in bulk, and a *grant* leases messages to a receive call. The sweeps
+that affect a call run before it is served, so no grant includes a record that was expired or over the limit when its
+call arrived. Calls that were already waiting get new records first. Without calls, a single timer runs the sweeps when
+they are due, at most once every REST_S, so a group with nothing due costs nothing.
 
 Expiry (``message_ttl_ms``) needs no per-record state. Log times never decrease, so the leader looks up the first offset
 that is young enough, and only once the oldest record that it knows of has expired. The age of a scheduled record
@@ -114,7 +115,7 @@ class Sweeper:
             raise (DeadlineExceeded(f"{purged} messages are purged: {error.message}") if purged else error) from None
         return purged
 
-    # -- on time -----------------------------------------------------------------------------------------------------
+    # -- timers ------------------------------------------------------------------------------------------------------
 
     def tend(self, state: QueueGroup) -> None:
         """Start removing expired or excess records if that is due. This runs in each pass, after the calls were
@@ -189,7 +190,7 @@ class Sweeper:
     def _counted_below(self, state: QueueGroup) -> int:
         return self._leader.next_offset if idle_count(state) < COUNTED_MAX else self._wanted_below(state)
 
-    # -- too many ----------------------------------------------------------------------------------------------------
+    # -- overflow ----------------------------------------------------------------------------------------------------
 
     @property
     def _limits_values(self) -> bool:
@@ -254,7 +255,7 @@ class Sweeper:
             overflows = self._leader.partitions.replicas.maintenance.overflows
             overflows.passed_over(self._leader.partition, Overflow.DROP_OLDEST, self._group.record.name, answer.records)
 
-    # -- too old -----------------------------------------------------------------------------------------------------
+    # -- expiry ------------------------------------------------------------------------------------------------------
 
     def _oldest(self, state: QueueGroup) -> int:
         if state is not self._aged:

@@ -6,9 +6,9 @@
 
 Calls are served in order of arrival. The ready records are those in the applied state, minus what grants in flight may
 take. A call takes into account everything that was committed when it arrived (its *horizon*). It is granted nothing
-while an unseen record may have a priority, or a ready record may be expired or over the limit. It does not get an empty
-response before the group has seen all records up to the horizon. Only a backlog that takes longer than ``TIMEOUT_S`` is
-not waited for.
+while a record that is not enqueued yet may have a priority, or a ready record may be expired or over the limit. It does
+not get an empty response before the group has seen all records up to the horizon. Only a backlog that takes longer than
+``TIMEOUT_S`` is not waited for.
 """
 
 from __future__ import annotations
@@ -537,7 +537,7 @@ class QueueGroupLeader:
                 waits.append(ceil((self._line.changes_at - now) * 1000))
         return min((wait for wait in waits if wait is not None), default=None)
 
-    # -- what the partition has to know ------------------------------------------------------------------------------
+    # -- partition state ---------------------------------------------------------------------------------------------
 
     def configure(self) -> None:
         """Propose the group's settings if the partition does not have the latest."""
@@ -590,7 +590,7 @@ async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int)
             "messages are ready, but their lease was not committed in time", outcome=Outcome.NOT_APPLIED
         ) from None
     except LeadershipLost as lost:
-        raise NotLeader(lost.message) from None  # if a lease was granted, nobody knows its secret
+        raise NotLeader(lost.message) from None  # if a lease was granted, no client has its secret
 
 
 def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:

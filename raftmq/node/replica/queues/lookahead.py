@@ -86,7 +86,7 @@ class Lookahead:
         records before `urgent`."""
         missing = wanted + AHEAD - state.ready
         if missing > 0:
-            missing += STEP_AHEAD  # or each call would be followed by an entry that replaces what it took
+            missing += STEP_AHEAD  # otherwise each call would need its own enqueue entry
         elif state.settings.is_fair:
             missing = min(wanted + AHEAD_MAX - state.ready, STEP_AHEAD)
         missing = max(missing, min(urgent - state.frontier, AHEAD))

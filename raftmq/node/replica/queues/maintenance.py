@@ -41,10 +41,10 @@ INTERVAL_S = 1.0
 ENQUEUE_STEP = 10_000
 """Number of records that are enqueued before it is decided again what a group drops."""
 HOLD_STEP = 64
-"""Number of records held by one entry. Each is written to the log again in full."""
+"""Number of records that one entry copies out of the log before a trim. Each is written to the log again in full."""
 STEP_TIMEOUT_MS = 10_000
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""The limit per partition. Held records stay in memory on every replica."""
+"""Maximum size of the records that one partition keeps outside its log. They stay in memory on every replica."""
 
 
 @frozen
@@ -113,7 +113,7 @@ class QueueMaintenance:
         """Maintain a partition's groups as soon as this node starts serving as its leader."""
 
         def serves(_is_leader: bool) -> None:
-            asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # not inside the pump
+            asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # after the current round
 
         if isinstance(replica.machine, PartitionMachine):
             self._replicas.barriers.when_serving(replica, serves)

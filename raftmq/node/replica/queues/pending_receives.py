@@ -33,7 +33,7 @@ class PendingReceive:
     proposed: float
     """When its lease was proposed, by the loop's clock."""
     horizon: int
-    """The end of what was visible in the partition when it arrived."""
+    """The partition's readable end offset when the call arrived."""
     wall_ms: int
     """Its arrival time as the partition's wall stamp."""
     arrived: float

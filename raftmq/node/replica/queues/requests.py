@@ -71,7 +71,7 @@ class Received:
     """How long the call waited before the lease was proposed."""
     deliveries: list[Delivery]
     ready: int = 0
-    """Messages that are left, unseen ones included."""
+    """The number of remaining messages, including those that are not enqueued yet."""
 
 
 # -- settle ------------------------------------------------------------------------------------------------------------

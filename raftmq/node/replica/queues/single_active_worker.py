@@ -1,8 +1,8 @@
 """Chooses the active worker of a group with ``single_active_worker``.
 
-Only the leader knows the line of workers. Leases are in the log and name their workers, so a new leader continues with
-the worker that holds messages, and no other worker gets any meanwhile. If no worker holds any, nothing is in flight
-whose order could suffer, and the first caller becomes active.
+Only the leader knows the order of the waiting workers. Leases are in the log and name their workers, so a new leader
+continues with the worker that holds messages, and no other worker gets any meanwhile. If no worker holds any, nothing
+is in flight whose order could suffer, and the first caller becomes active.
 
 A waiting worker with a higher priority takes over as soon as the active one has settled its messages. The active one
 gets no more meanwhile.
@@ -50,8 +50,8 @@ class WorkerLine:
         self._gone_at = kept | busy
 
     def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:
-        """Make the worker of the first highest-priority call in `waiting` the active one. Call this after
-        ``update``."""
+        """Hand over to the first waiting worker with the highest priority, if it outranks the active worker. The
+        handover waits until the active worker has no lease and no grant is in flight. Call this after ``update``."""
         active = self.active
         self._priority = next((call.priority for call in waiting if call.worker == active), self._priority)
         rival = max(waiting, key=lambda call: call.priority, default=None)

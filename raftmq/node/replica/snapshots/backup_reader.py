@@ -51,7 +51,7 @@ class LogCopies:
         self._logs = _Places("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """Yield a snapshot of the state machine without its log, taken after entry `at_least` was applied.
+        """Yield a snapshot of the state machine, normally without its log, taken after entry `at_least` was applied.
 
         For a compacted partition the segment and the log follow, because they are only consistent together. For the
         metadata its short log follows. The caller must close the generator if it stops early.

@@ -5,8 +5,8 @@ it atomically.
     new generation   |  segment, entries, part by part ... | state, row     | the replica
                                                               one batch ─────┘
 
-The replica's row names the generation that is being filled, before anything is written there, and names it as *the*
-generation in the batch that also writes the state and drops the old one. So a crash at any moment leaves either the new
+The replica's metadata records the new generation before anything is written to it. The generation becomes the current
+one in the same batch that writes the state and drops the old generation. So a crash at any moment leaves either the new
 replica, or the old one with extra rows that the next start removes.
 
 Everything that arrives is verified: each entry by its own checksums and by the hash chain; the end by term, chain and

@@ -6,9 +6,9 @@
     state     the state machine's rows at the moment of the cut
     end
 
-Only the state has to be captured at one moment, and it is in memory, so taking a cut is a copy made between two rounds.
-Committed entries are the same on every replica, so an interrupted stream may resume from another cut or another
-replica. The entries already fetched stay valid, and only the state is sent again.
+Only the state has to be captured atomically. It is in memory, so capturing a snapshot (a *cut*) only copies it between
+two rounds. Committed entries are the same on every replica, so an interrupted stream may resume from another cut or
+another replica. The entries already fetched stay valid, and only the state is sent again.
 
 In a compacted partition, a replica's log begins where its segment ends. So the segment does not change while a snapshot
 is sent (``CompactionState.held``), and an interrupted stream resumes only from a compatible source (``install``).

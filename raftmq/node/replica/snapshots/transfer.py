@@ -1,8 +1,8 @@
 """Transfers snapshots between nodes. The sender reads and throttles, and the receiver writes and requests more.
 
-The receiver pulls: it takes the next part when the one before is written. So neither side holds more than a few parts
-in memory, and a transfer is as slow as the slower of the two disks. It has a connection of its own; heartbeats and
-appends do not wait behind it.
+The receiver pulls the next part only when it has written the previous one. So neither side holds more than a few parts
+in memory, and a transfer is as slow as the slower of the two disks. A transfer has its own connection, so heartbeats
+and appends do not wait behind it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 headers     header blocks, and gRPC statuses as trailers
 connection  an HTTP/2 connection: frames, settings, pings and its flow-control window
 call        one HTTP/2 stream: messages and its flow-control window
-asking      the client side: outbound connections and calls
-serving     the server side: inbound connections and calls
+outbound    the client side: outbound connections and calls
+inbound     the server side: inbound connections and calls
 port        the listening socket, with or without TLS
 """

@@ -26,8 +26,8 @@ from raftmq.node.transport.wire.connection import (
 from raftmq.node.transport.wire.headers import Headers
 
 MAX_MESSAGE_BYTES = MESSAGE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES
-"""Largest message that a peer accepts, whatever its own limit for clients is: another node forwards whatever it has
-accepted. Frames aim at 256 KiB; a single large batch may take more."""
+"""Maximum size of a message from a peer. It is independent of this node's limit for clients, because another node
+forwards any request that it has accepted. Frames aim at 256 KiB; a single large batch may take more."""
 CREDIT_BYTES = 64 * 1024
 """Flow-control credit is returned in steps of this size. They are small because each shows the sender that the link is
 alive, even if it is slow and a ping is stuck behind the data."""
@@ -207,7 +207,7 @@ class Call:
             self.connection.write(window_update(self.number, self._owed))
             self._owed = 0
 
-    # -- the end -------------------------------------------------------------------------------------------------------
+    # -- closing -------------------------------------------------------------------------------------------------------
 
     def cancel(self, code: int = CANCEL) -> None:
         """End the call, and reset the stream unless both sides have closed it. This is idempotent."""

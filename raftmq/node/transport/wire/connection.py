@@ -154,7 +154,7 @@ class Connection(asyncio.Protocol):
         """Called when the peer starts a call."""
         raise Violation("received headers for a stream that was never opened")
 
-    # -- beginning and end ---------------------------------------------------------------------------------------------
+    # -- opening and closing -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)

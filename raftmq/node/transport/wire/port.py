@@ -121,7 +121,7 @@ class Port:
 def _turn_away(arrival: socket.socket, last_words: bytes) -> None:
     with arrival, suppress(OSError):
         arrival.send(last_words)
-        arrival.recv(65_536)  # what is left unread turns the end of a connection into a reset
+        arrival.recv(65_536)  # closing with unread data would reset the connection
 
 
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
