@@ -64,7 +64,7 @@ def compared_value(value: bytes) -> str:
         return '""'
     if value.startswith(b"\0"):
         with suppress(AmqpError, ValueError):
-            [typed] = fields.table_of(value).values()  # the zero reads as a name that is empty
+            [typed] = fields.table_of(value).values()  # the leading zero byte is parsed as an empty field name
             return f"{_plain(typed)} ({type(typed).__name__})"
     return value.decode(errors="replace")
 

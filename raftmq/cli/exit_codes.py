@@ -159,7 +159,7 @@ def _code(error: RaftmqError) -> ExitCode:
 
 
 LIMIT_S = 5
-"""How long to wait for name servers: a person waits for the command."""
+"""The timeout of DNS lookups. It is short because the command is interactive."""
 
 
 def explain_unknown_name(error: Exception) -> CommandError | None:

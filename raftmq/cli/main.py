@@ -83,10 +83,10 @@ _MODULES = {
     "version": "about",
     "help": "about",
 }
-"""The modules of ``raftmq.cli.commands`` that are not named after their verb."""
+"""The modules of ``raftmq.cli.commands`` that are not named after their subcommand."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"
-"""Set by shells that ask how a line may go on."""
+"""The environment variable that shells set to request tab completions."""
 
 
 def module_of(verb: str) -> str:
@@ -154,21 +154,21 @@ def main() -> None:
     """Run the ``raftmq`` script or ``python -m raftmq``. This does not return."""
     try:
         _open_what_is_closed()
-        # Imports make no garbage, and the collector would look at all that they have made, again and again.
+        # Imports create no garbage, and the collector would repeatedly scan all objects that they create.
         gc.set_threshold(100_000, 20, 20)
         _serve_if_plainly_asked()
         command = command_line_for(sys.argv[1] if len(sys.argv) > 1 else "")
         gc.freeze()
         command(prog_name="raftmq")
     except SystemExit as end:
-        if end.code == 2 and COMPLETING not in os.environ:  # exits.ExitCode.USAGE
+        if end.code == 2 and COMPLETING not in os.environ:  # exit_codes.ExitCode.USAGE
             from raftmq.cli.suggestions import suggestion_for
 
             if hint := suggestion_for(sys.argv[1:]):
                 print(hint, file=sys.stderr)
         raise
     except KeyboardInterrupt:
-        sys.exit(130)  # exits.ExitCode.INTERRUPTED, which may not be imported yet
+        sys.exit(130)  # exit_codes.ExitCode.INTERRUPTED, which may not be imported yet
     except Exception as error:  # noqa: BLE001  errors before a command's work, such as in its options
         from raftmq.cli import runtime
 

@@ -47,7 +47,7 @@ async def check_reached(
 ) -> None:
     """Raise CommandError for an offset beyond the end of every partition in `partitions`, or of the topic if None.
 
-    Such an offset would skip all records, and is mostly a time in milliseconds, or a date. An offset that a single
+    Such an offset would skip all records, and is usually a mistyped timestamp or date. An offset that a single
     partition has reached is accepted for all partitions.
     """
     if not isinstance(position, int):
@@ -92,7 +92,7 @@ class OffsetRanges:
 
     def __init__(self) -> None:
         self._runs: defaultdict[tuple[str, int], list[tuple[int, int]]] = defaultdict(list)
-        """First and last offset of each run, in the order of acknowledgement: not always by offset."""
+        """The first and last offset of each range, in order of acknowledgement, which may differ from offset order."""
 
     def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
         """Add `count` records from offset `first` on. The offset is None for old duplicates and with acks NONE."""

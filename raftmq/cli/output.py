@@ -17,7 +17,7 @@ from rich.text import Text
 
 T = TypeVar("T")
 UNLIMITED = 1_000_000
-"""Columns of a terminal that has room for everything."""
+"""A terminal width at which nothing is wrapped."""
 
 
 class _Console(Console):
@@ -29,7 +29,7 @@ class _Console(Console):
         let_go(self.file)
 
 
-# Off a terminal nothing is folded or cut off: tables go through grep. And `:x:` in a key is no emoji.
+# Without a terminal, nothing is wrapped or truncated, so that grep works. `:x:` in a key must not become an emoji.
 console = _Console(highlight=False, emoji=False, width=None if sys.stdout.isatty() else UNLIMITED)
 notices = _Console(stderr=True, highlight=False, emoji=False)
 
@@ -139,8 +139,9 @@ def table(
 class _FittedTable:
     """A table that fits the width of the terminal.
 
-    If the table is too wide even with all words below each other, the columns move together. If it is still too wide,
-    rows become blocks of lines: only rows with a word longer than half the width, if the other rows then fit; else all.
+    If the table is too wide even with every word on its own line, the padding between columns is reduced. If it is
+    still too wide, rows are printed as blocks of lines. That applies only to rows with a word longer than half the
+    width if the other rows then fit, and otherwise to all rows.
     """
 
     def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -51,7 +51,7 @@ def load_node() -> None:
     # Unless the environment says otherwise, gRPC's native code does not write to stderr: the errors that matter are
     # raised by the calls that fail. It reads the variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    # structlog takes these if it finds them, 6 MB, for coloured tracebacks and greenlets, neither of which a node has.
+    # structlog imports these (6 MB) if it finds them, for coloured tracebacks and greenlets. A node uses neither.
     hidden = [name for name in ("rich", "greenlet") if name not in sys.modules]
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None makes an import fail
     try:

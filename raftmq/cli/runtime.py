@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from raftmq.config import ClusterConfig
 
 CLIENT_ID_VARIABLE = "RAFTMQ_CLIENT_ID"
-"""Names the client id of a command: its requests count towards the quota of that client."""
+"""The environment variable with a command's client id. Its requests count towards that client's quota."""
 TLS_VARIABLE = "RAFTMQ_TLS"
-"""Names a client's certificate file, as 'raftmq certs client' writes it, for clusters with TLS."""
+"""The environment variable with the path of a client certificate file, as 'raftmq certs client' writes it."""
 CONNECT_TIMEOUT_MS = 5_000
 LOOK_UP_S = 10
-"""Time limit of requests that only read. A node waits 5 s for a leader before it answers that there is none."""
+"""The timeout of read-only requests. A node waits 5 s for a leader before it reports that there is none."""
 RETRY_NOTICE_AFTER_MS = 1_000
 """Shorter waits, such as for an election, are not reported to the user."""
 RETRY_NOTICE_INTERVAL_S = 30
@@ -58,7 +58,7 @@ BootstrapOption = Annotated[
     ),
 ]
 Work = Coroutine[Any, Any, None]
-"""What a command does in the event loop."""
+"""The coroutine that a command runs on the event loop."""
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)]
 PartitionsOption = Annotated[
@@ -180,7 +180,7 @@ class Target:
             async with asyncio.timeout(LOOK_UP_S), self.client(lambda error, _: reasons.append(error)) as client:
                 yield client
         except TimeoutError:
-            # An error that a node answers with explains more than the absence of another node.
+            # An error response from one node is more informative than the failure to reach another.
             answered = [error for error in reasons if type(error) is not Unavailable] or reasons
             raise answered[-1] if answered else DeadlineExceeded(f"no answer within {LOOK_UP_S} s") from None
 
@@ -229,10 +229,10 @@ async def _until_sigterm(command: Callable[[], Work]) -> None:
 def client_command(function: Callable[..., Work]) -> Callable[..., None]:
     """Turn `function` into a command with --bootstrap and --config, which it receives as a `Target`.
 
-    Other parameters may be dataclasses, too, for options that commands share: each field is one, with a default.
+    Other parameters may also be dataclasses of shared options. Each field becomes an option, and needs a default.
 
-    `function` refuses wrong usage before its first request. If it asks the user something, it is a plain function that
-    returns a coroutine: in an event loop, Ctrl-C would not end the question.
+    `function` must reject invalid usage before its first request. If it prompts the user, it must be a plain function
+    that returns a coroutine, because Ctrl-C would not interrupt a prompt inside the event loop.
     """
     parameters = _parameters(function)
     shared: dict[str, Any] = {it.name: it.annotation for it in parameters if is_dataclass(it.annotation)}

@@ -54,7 +54,7 @@ def _number(name: str, text: str) -> int:
 def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``SETTING=VALUE`` and the options of `TOPIC_OPTIONS` to a command; `function` gets both as `changes`.
 
-    ``partitions=NUMBER`` and ``replicas=NUMBER`` are no settings, but mean the options of that name, where `function`
+    ``partitions=NUMBER`` and ``replicas=NUMBER`` are not settings. They set the options of the same name, if `function`
     has them.
     """
     numbers = {"partitions", "replicas"} & inspect.signature(function).parameters.keys()

@@ -8,9 +8,9 @@
     await cluster.wait_ready()
     await cluster.kill(NodeId(2))
 
-Beside each data directory ``data/n1`` lie ``data/n1.log`` (all that the process prints, appended) and
-``data/n1.pid``. The directory itself belongs to the node alone. A process that another supervisor started is
-recognised by its pid file and its command line, and can be stopped from here as well.
+Next to each data directory ``data/n1`` are ``data/n1.log``, to which the process's output is appended, and
+``data/n1.pid``. Only the node writes to the directory itself. A process that another supervisor started is recognised
+by its pid file and its command line, and this supervisor can stop it too.
 """
 
 from __future__ import annotations
@@ -46,11 +46,12 @@ KILL_MARGIN_MS = 10_000
 """How long a node may take to end once it is killed."""
 
 FOR_A_PERSON = ("'raftmq cluster repair-node", "this node was removed")
-"""Parts of the reasons that a node gives while it waits for an operator: to wait longer does not help."""
+"""Phrases in a node's status that show that it needs an operator, so that waiting longer would not help."""
 HELP_ASKED_SECONDS = 3.0
-"""How long to wait for such a node: the operator may have helped already, and the node may not know that yet."""
+"""How long to wait for a node that needs an operator, in case the operator has acted and the node has not noticed."""
 WHY_AFTER_SECONDS = 3.0
-"""Only a node that has not answered for so long is asked why. It loads its HTTP pages for that, and keeps them."""
+"""How long a node must be unresponsive before its HTTP port is asked why. That request makes the node load its HTTP
+pages, which then stay in memory."""
 
 _POLL_SECONDS = 0.1
 _CALL_SECONDS = 1.0
@@ -70,7 +71,7 @@ class _View:
 
 
 _Settled = Callable[[_View], str]
-"""Returns what is amiss in a node's view; empty: nothing."""
+"""A function that describes the problem in a node's view of the cluster, or returns "" if there is none."""
 
 
 class SupervisorError(CommandError):
@@ -154,7 +155,7 @@ class LocalCluster:
         try:
             view.data_directory.parent.mkdir(parents=True, exist_ok=True)
             with self.log_file(node).open("ab") as log:
-                # A session of its own: Ctrl-C in the terminal reaches the supervisor only, which stops nodes in order.
+                # Use a separate session, so that Ctrl-C reaches only the supervisor, which stops the nodes in order.
                 child = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; arguments are ours
                     [self.python, *self._arguments(node)],
                     stdin=subprocess.DEVNULL,
@@ -242,7 +243,7 @@ class LocalCluster:
         await self._wait([node], timeout, settled=lambda view: "")
 
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
-        """Wait until the nodes (by default, all running ones) know the controller and have a session with it.
+        """Wait until the nodes (by default, all running ones) each report a controller that has sessions with them all.
 
         Raises SupervisorError when `timeout` seconds are over, or as soon as one of the processes has ended or waits
         for an operator.
@@ -320,7 +321,7 @@ class LocalCluster:
             else:
                 live = frozenset(info.node_id for info in response.nodes if not info.fenced)
                 return _View(response.controller_node_id, live)
-        # A node's certificate need not have a common name, by which a cluster with permissions would know who asks.
+        # A node's certificate may lack the common name that a cluster with ACLs needs to identify the caller.
         if is_unauthenticated and " 200 " in (await self._readyz(node)).partition("\n")[0]:
             return _View(node, frozenset(self.nodes))
         return reason

@@ -122,7 +122,7 @@ class ClientContext:
         return self.calls.sees(self.caller)(resource, name)
 
     def elevated(self, grant: Grant) -> Self:
-        """Return a copy that calls the methods of `grant` with the node's rights, and without a quota.
+        """Return a copy that calls the methods of `grant` with the node's permissions, and without a quota.
 
         Administrative calls are still audited under the client's name, if there is a client.
         """
@@ -157,7 +157,7 @@ class ClientContext:
     ) -> ResponseT:
         """Call the broker, and return its response or raise its RaftmqError.
 
-        A client that exceeds its quota is delayed, because it would take an error for a loss.
+        A client that exceeds its quota is delayed, because it would treat an error as a lost message.
 
         `group` is the Raft group whose leader responds: the call fails soon after a leader that hangs is replaced.
         With `patient` false, the call does not wait for an election. With `retry`, it is repeated for up to `within_ms`

@@ -1,8 +1,8 @@
-"""The cases in which a front end calls the broker with the node's rights instead of its client's.
+"""The cases in which a front end calls the broker with the node's permissions instead of its client's.
 
 A front end normally calls as its client, and the broker checks the ACLs. Where a protocol cannot work that way, the
-front end checks the client's rights itself and calls through ``ClientContext.elevated(grant)``. Each grant below says
-why it is needed and which check comes first, and it permits only the methods that it lists.
+front end checks the client's permissions itself and calls through ``ClientContext.elevated(grant)``. Each grant below
+says why it is needed and which check comes first, and it permits only the methods that it lists.
 
 A few operations have no broker method, and use the node's state directly. Each authorizes the nearest method first:
 
@@ -47,7 +47,7 @@ single user. Each channel checks its user before it publishes, consumes, counts 
 again when the ACLs change."""
 
 AMQP_DECLARE_QUEUE = Grant(rpc.CREATE_TOPIC, rpc.ALTER_TOPIC, rpc.SET_GROUP, rpc.DESCRIBE_GROUP)
-"""Declaring a durable queue creates a topic and its queue group, which would also need rights on the group. As in
+"""Declaring a durable queue creates a topic and its queue group, which would also need permissions on the group. As in
 RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters. A user who may
 consume an existing topic gets its missing group, as with ``Receive``."""
 
@@ -63,7 +63,7 @@ SQS_GROUP_START = Grant(rpc.DESCRIBE_GROUP)
 
 SQS_MOVE_STATUS = Grant(rpc.ALTER_TOPIC, rpc.DESCRIBE_GROUP, rpc.RELEASE)
 """A move task moves messages as the user who started it. It must still be able to release its leases and record that
-it has ended after that user has lost the rights."""
+it has ended after that user has lost the permissions."""
 
 SQS_MOVE_WITHOUT_ACLS = Grant(rpc.RECEIVE, rpc.PRODUCE, rpc.ACK)
-"""In a cluster without ACLs a move task has no user, and every client that is admitted has all rights."""
+"""In a cluster without ACLs a move task has no user, and every client that is admitted has all permissions."""

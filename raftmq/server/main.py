@@ -94,8 +94,8 @@ CLIENT_GRACE_S = 2.0
 class Node:
     """One running broker node. It also receives peer traffic, because the peer listener starts before the `NodeCore`.
 
-    ``failed`` is set when the disk fails, or when the pump or a background task breaks an invariant. The process must
-    then end at once.
+    ``failed`` is set when the disk fails, or when the Raft processing loop or a background task breaks an invariant.
+    The process must then end at once.
     """
 
     def __init__(self, config: NodeConfig, lines_dropped: Callable[[], int]) -> None:
@@ -191,7 +191,7 @@ class Node:
     async def _serve_clients(self, node_core: NodeCore) -> list[ClientServer]:
         """Open the ports for clients, and return the gRPC servers. Raises OSError."""
         config = self._config
-        # At a port that accepts TLS and plain text each connection takes three descriptors.
+        # On a port that accepts both TLS and plain text, each connection needs three file descriptors.
         available = file_descriptors.for_clients(file_descriptors.limit(), len(config.peers))
         available //= 3 if self._security.accepts_both else 1
         front_ends = sum(map(config.entry.has_port, ("kafka_port", "amqp_port", "sqs_port")))

@@ -27,7 +27,7 @@ async def offer(client: Client, **change: Any) -> None:
     try:
         plan = await client.plans.make(**change)
     except Unimplemented:
-        return  # nodes of an earlier release
+        return  # the nodes run an earlier release
     except RaftmqError as error:
         output.notice(f"no plan was made: {error.message}")
         return

@@ -56,7 +56,7 @@ async def backup(
     their disks are lost, the others are backed up and the exit code is 1.
     """
     with command_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
-        # Imported here: the other commands start sooner without the storage.
+        # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.job import BackupJob
         from raftmq.node.backup.offline import opened

@@ -28,7 +28,7 @@ DaysOption = Annotated[
 
 @contextmanager
 def signing() -> Iterator[None]:
-    """If the CA's key is missing, add a hint to run the command on the machine that has it."""
+    """Convert a CertificateError to a usage error, with a hint to run the command where the CA's key is."""
     try:
         yield
     except CertificateError as error:

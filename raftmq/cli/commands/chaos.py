@@ -205,7 +205,7 @@ def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) 
     if duration is not None:
         faults = plan.model_dump(mode="json")["faults"]
         for fault in faults:
-            if fault["repeat"] is not None:  # such a fault goes on to the end
+            if fault["repeat"] is not None:  # a repeating fault continues until the end
                 fault["repeat"]["end"] = duration
         plan = experiment.changed(plan, {"duration": duration, "faults": faults})
     return plan

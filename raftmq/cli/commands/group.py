@@ -21,7 +21,7 @@ from raftmq.errors import InvalidArgument
 app = typer.Typer(help="Manage consumer groups and their offsets.", no_args_is_help=True)
 
 METADATA_SHOWN = 40
-"""Characters of a commit's metadata that the table shows; --json prints all of them."""
+"""The number of characters of a commit's metadata that the table shows. --json prints all of them."""
 _POSITION = re.compile(r"(.+)/(\d+)=(\d+)")
 
 GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The consumer group's name.", show_default=False)]
@@ -168,7 +168,7 @@ async def reset(
     if bool(to) == (shift is not None):
         raise typer.BadParameter("give either --to or --shift", param_hint="--to")
     if to:
-        start_of(to, datetime.now(UTC), "--to")  # a wrong position is an error before any request to the cluster
+        start_of(to, datetime.now(UTC), "--to")  # validate the position before contacting the cluster
     async with target.client() as client:
         position = start_of(to, now_of(client)) if to else None
         await check_reached(client, topic, position, partition, "--to")

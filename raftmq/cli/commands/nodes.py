@@ -28,7 +28,7 @@ from raftmq.errors import RaftmqError
 
 REFRESH_SECONDS = 1.0
 SETTLE_SECONDS = {status.Level.UNAVAILABLE: 30.0, status.Level.DEGRADED: 5.0, status.Level.HEALTHY: 0.0}
-"""How long `up --detach` waits for the cluster to leave each level for a better one before it shows the state."""
+"""How long `up --detach` waits, at each health level, for the cluster to improve before it shows the status."""
 
 
 def up(
@@ -90,8 +90,8 @@ async def _up(config: Path, detach: bool) -> None:
 async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> CommandError | None:
     """Wait until all nodes are ready.
 
-    If one is not, return the error as long as there is a controller, because the cluster may need each of the other
-    nodes. Without a controller, raise it.
+    If a node is not ready but there is a controller, return the error instead of raising it, because the cluster may
+    need all other nodes to keep running. Without a controller, raise it.
     """
     try:
         with output.notices.status(f"starting {output.nodes(started)}"):

@@ -21,7 +21,7 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented
 
 CANCEL_WAIT_MS = 15_000
 WAIT_MS = 24 * 3600 * 1000
-"""How long a command waits at most for the operation that it began; Ctrl-C ends the waiting, not the operation."""
+"""The longest time that a command waits for its operation. Ctrl-C stops the wait, but not the operation."""
 
 NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.", show_default=False)]
 Begin = Callable[[Cluster], Awaitable[OperationDescription]]
@@ -286,7 +286,7 @@ def held_back(hold: VersionHold) -> str:
 
 def brings(present: int, version: int) -> list[str]:
     """List the features that each cluster version after `present` adds, up to `version`."""
-    # Imported here: it brings all of the metadata with it, which no other command needs.
+    # Import lazily, because this loads the whole metadata package, which no other command needs.
     from raftmq.core.metadata.features import BROUGHT
 
     gains = [

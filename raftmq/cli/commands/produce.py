@@ -24,7 +24,7 @@ from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
 from raftmq.errors import OverflowDropped, RaftmqError
 
 ONCE_MAX = 10_000
-"""Most records that can be sent under one message id."""
+"""The maximum number of records that can be sent under one message id."""
 RUN_RECORDS = 100
 """Records without a key move on to the next partition after at most this many lines."""
 DRAIN_TIMEOUT_S = 5
@@ -296,7 +296,7 @@ class _Sender:
             self._per_partition[result.partition] += 1
             self._is_at(result.partition, result.offset, 1)
         elif isinstance(error, OverflowDropped):
-            self._dropped += 1  # the topic is set to drop records: the command goes on
+            self._dropped += 1  # the topic is configured to drop records, so continue
         elif self._failure is None:
             assert isinstance(error, RaftmqError)
             self._failure = error

@@ -143,8 +143,8 @@ class _Sender:
 async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
     """Yield batches of at most 500 lines and 256 KiB. A longer line gets a batch of its own.
 
-    With `steady`, the groups depend only on the lines, because a second run with the same message id must form the same
-    groups. Otherwise a group does not wait for lines that the user has yet to type.
+    With `steady`, the batches depend only on the lines, because a second run with the same message id must form the
+    same batches. Otherwise, a batch does not wait for lines that the user has yet to type.
     """
     group: list[bytes] = []
     size = 0

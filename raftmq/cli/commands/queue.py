@@ -350,7 +350,7 @@ async def redrive(
     """Return dead letters to the queue, so that they are delivered again."""
     dead_letters.check()
     for text, option in ((parked_after, "--parked-after"), (parked_before, "--parked-before")):
-        time_option(text, option)  # a wrong time is an error before any request to the cluster
+        time_option(text, option)  # validate the time before contacting the cluster
     async with target.client() as client:
         now = now_of(client)
         after, before = time_option(parked_after, "", now=now), time_option(parked_before, "", now=now)
@@ -368,7 +368,7 @@ async def redrive(
             dry_run=dry_run,
             timeout_ms=timeout_ms,
         )
-        if dry_run and not rate_per_s:  # a plan delivers all at once
+        if dry_run and not rate_per_s:  # a plan has no rate limit
             await offer(
                 client, redrive=dead_letters.change(name, group, maximum, parked_after=after, parked_before=before)
             )
@@ -479,7 +479,7 @@ def seek(
 
     Asks for confirmation unless --yes is given.
     """
-    # A wrong position is an error before the command asks the user.
+    # Validate the position before prompting the user.
     start_of(position, datetime.now(UTC), "the position")
     if not yes:
         confirm(f"Reset group '{group}' of topic '{name}' to {position}?")

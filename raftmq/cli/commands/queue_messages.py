@@ -153,7 +153,7 @@ class LeasedMessages:
     def decoded(self) -> list[bytes]:
         try:
             return [base64.b64decode(token, validate=True) for token in self.tokens]
-        except ValueError:  # no base64, or not even ASCII
+        except ValueError:  # the token is not valid base64 or ASCII
             raise typer.BadParameter(
                 "is not a token that 'queue receive --then hold' printed", param_hint="TOKEN"
             ) from None
@@ -385,8 +385,8 @@ def _cell(one: PeekedMessage, column: str) -> object:
 
 
 PIPED_BY = "raftmq-piped-by"
-"""Header of every record that a pipe publishes. Its value is the name of the pipe's group: a pipe of the same group
-acknowledges such a record and runs no command for it."""
+"""The header that a pipe adds to every record that it publishes, with its queue group's name as the value. A pipe of
+the same group acknowledges such a record without running the command."""
 
 
 @client_command
@@ -452,8 +452,8 @@ async def pipe(
 
 
 PipeResult = Literal["done", "processed before", "failed"]
-"""How the work on a message ended. "processed before": the group remembered its processed key already, so that it was
-acknowledged, and nothing was published."""
+"""The outcome of processing a message. "processed before" means that the group had already recorded its deduplication
+key, so the message was acknowledged and nothing was published."""
 
 
 @dataclass(frozen=True)
@@ -466,7 +466,7 @@ class CommandPipe:
     source: str = ""
     """The source of processed keys: ``key`` for the message's key, ``header:NAME`` for a header, or empty for none."""
     replies: Client | None = None
-    """Sends the command's output as the reply to a request; None: the output is published."""
+    """The client that sends the command's output as the reply to a request. If it is None, the output is published."""
 
     async def to_its_end(self, message: QueueMessage) -> PipeResult:
         """Run the command and settle the message, even if this task is cancelled (by Ctrl-C or SIGTERM).

@@ -56,7 +56,7 @@ def restore(
     """
     cluster = load(config)
     with command_errors(), output.notices.status(escape(f"reading {backup}")) as status:
-        # Imported here: the other commands start sooner without the storage.
+        # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.restoring import (
             check_restore_id,

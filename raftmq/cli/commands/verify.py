@@ -38,7 +38,7 @@ def verify(
     The check reads everything and changes nothing. The exit code is 0 if the data is intact, 1 if something is lost or
     damaged, and 2 if the directory cannot be checked.
     """
-    # Imported here: the other commands start sooner without the storage.
+    # Import lazily, so that other commands start without loading the storage engine.
     from raftmq.cli.commands import backup
     from raftmq.node.backup.files import is_backup
     from raftmq.node.interfaces import StorageRefused

@@ -15,7 +15,7 @@ from raftmq.cli.input.line_splitter import RowError, shown
 from raftmq.common.frozen import frozen
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
-"""Delimiters that are looked for, the likeliest first, and their names in messages."""
+"""The candidate delimiters, most likely first, with their names in messages."""
 SEP_LINE = re.compile(r'"?sep=(.)"?\r?\n', re.IGNORECASE)
 """The line that Excel writes above the header to name the delimiter."""
 
@@ -26,9 +26,9 @@ class Layout:
 
     delimiter: str = ","
     blanks: bool = False
-    """A blank follows each delimiter, and belongs to no field."""
+    """Whether each delimiter is followed by a space that belongs to no field."""
     skipped: int = 0
-    """Lines above the header."""
+    """The number of lines above the header."""
 
 
 @frozen
@@ -45,7 +45,7 @@ class _Row:
 
 
 _Tables = Mapping[str, Sequence[_Row]]
-"""The first rows as each delimiter cuts them."""
+"""The first rows of a file, as split by each candidate delimiter."""
 
 
 def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, final: bool) -> Layout | None:
@@ -193,7 +193,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
         for one, rows in tables.items()
     }
     best = [one for one in tables if torn[one] == min(torn.values())]
-    if len(best) == 1 or "\t" in best:  # nobody types tabs in a text, the same number in each row
+    if len(best) == 1 or "\t" in best:  # tabs in text would not line up in every row
         return best[0] if len(best) == 1 else "\t"
     first = next(iter(tables.values()))[0]
     raise RowError(

@@ -1,8 +1,8 @@
 """Parses CSV files, including spreadsheet exports and hand-written files.
 
-`CsvTable` finds out the delimiter, titles above the header and blanks after delimiters from the first rows, before it
-returns a record (``csv_dialect.py``). A file that could be read in two ways is refused, or read as plain CSV (RFC
-4180). The user gets a note wherever the file is not read as plain CSV. With `exact`, every file is read as plain CSV.
+`CsvTable` detects the delimiter, title lines and spaces after delimiters from the first rows, before it returns a
+record (``csv_dialect.py``). An ambiguous file is rejected, or read as plain CSV (RFC 4180). The user gets a note
+wherever the file is not read as plain CSV. With `exact`, every file is read as plain CSV.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from _csv import Dialect
 
 ROW_BYTES_MAX = 8 * 1024 * 1024
-"""Longest row that is read: more than any topic takes as one record."""
+"""The maximum size of a row. It exceeds the largest record that any topic accepts."""
 csv.field_size_limit(ROW_BYTES_MAX)
 
 HEAD_LINES_MAX = 40
 HEAD_CHARACTERS_MAX = 64 * 1024
-"""The layout is found out from at most this many lines and characters."""
+"""The dialect is detected from at most this many lines and characters."""
 _QUOTING_HINT = "; if quotes are ordinary characters in this file, use --quoting none"
 _MARK = "\N{ZERO WIDTH NO-BREAK SPACE}"
 """The byte order mark, in text."""
@@ -63,7 +63,7 @@ class CsvTable:
         """The first lines, until the layout is known."""
         self._columns: list[str] | None = None
         self._header_line = ""
-        """Text of the header, which files that were joined repeat. Empty: the header has several lines."""
+        """The header line, which concatenated files repeat. It is empty if the header spans several lines."""
         self._nameless = 0
         """Number of columns without a name after the last column with a name."""
         self._line = 0
@@ -127,7 +127,7 @@ class CsvTable:
 
     def _next(self, text: str) -> list[dict[str, str]]:
         if self._quoting == "auto" and (self._undecided or '"' in text):
-            columns = self._columns or ()  # none yet: the header itself has quotes
+            columns = self._columns or ()  # there are none yet if the header itself has quotes
             if self._dialect.delimiter in OFTEN_UNQUOTED and len(columns) > 1:
                 self._undecided.append(text)
                 return self._decide_quoting(final=False)
@@ -170,7 +170,7 @@ class CsvTable:
                 self._note(f"skipping line {self._line}, which repeats the header after a byte order mark")
                 return []
         try:
-            # A quote before a line that begins within a quoted field lets this line alone show whether the field ends.
+            # The line starts inside a quoted field. With a quote prepended, it alone shows whether the field ends.
             fields = _fields(['"' + text] if self._begun else [text], self._dialect)
             if self._begun:
                 fields = _fields([*self._begun, text], self._dialect)
@@ -257,7 +257,7 @@ def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
 
 def _fields(lines: Sequence[str], dialect: Dialect) -> list[str]:
     """Return the fields of the first row, or [] for an empty line. Raises IncompleteRow or csv.Error."""
-    if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # most lines, in half the time
+    if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # the common case, twice as fast
         line = lines[0].removesuffix("\n").removesuffix("\r")
         if line and "\r" not in line and "\n" not in line:
             return line.split(dialect.delimiter)

@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterable, Iterator
 from raftmq.common.frozen import frozen
 
 LINE_BYTES_MAX = 8 * 1024 * 1024
-"""Longest line that is read: more than any topic takes as one record."""
+"""The maximum size of a line. It exceeds the largest record that any topic accepts."""
 HEAD_BYTES_MAX = 64 * 1024
 """How many bytes after a byte order mark are searched for the first line end."""
 
 SHOWN_MAX = 500
-"""Most characters of a file that a message quotes."""
+"""The maximum number of characters of a file that an error message quotes."""
 
 UTF8_MARK = codecs.BOM_UTF8
 _MARKS = {
@@ -33,15 +33,15 @@ _MARKS = {
 }
 """The encodings, keyed by byte order mark. Longer marks come first, since a UTF-32 mark begins with a UTF-16 one."""
 _NO_TEXT = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f\x7f]")
-"""Control characters that text does not have: all but those of layout and, for colours, ESC."""
+"""The control characters that indicate binary data: all except whitespace and ESC, which colour codes use."""
 _CR_OR_LF = re.compile(rb"\n|\r+")
 _ARCHIVES = {b"PK\x03\x04": "a ZIP archive or an Excel workbook", b"\xd0\xcf\x11\xe0": "an Excel workbook"}
 _UNFIT = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
-"""Codecs of Python that no file is written in, or whose text cannot be UTF-8."""
+"""The Python codecs that are not file encodings, or whose output cannot be encoded as UTF-8."""
 
 
 Note = Callable[[str], None]
-"""Takes a message for the user about how a file is read."""
+"""A callback that shows the user a notice about how a file is read."""
 
 
 class RowError(ValueError):
@@ -50,7 +50,7 @@ class RowError(ValueError):
     def __init__(self, said: str, line: int | None = None) -> None:
         super().__init__(said)
         self.line = line
-        """Number of the line, from 1; None: the line that was read last."""
+        """The one-based line number, or None for the line that was read last."""
 
 
 @frozen
@@ -60,9 +60,9 @@ class ReadOptions:
     encoding: str | None = None
     """The encoding, or None to take it from each file's byte order mark."""
     exact: bool = False
-    """Leave every byte as it is: look for no byte order mark, CR LF, gzip, delimiter or blank."""
+    """Whether to keep every byte, and detect no byte order mark, CR LF, gzip, delimiter or spaces."""
     is_text: bool = False
-    """The files have a text format: JSON or CSV."""
+    """Whether the files have a text format, which is JSON or CSV."""
 
 
 def encoding_of(name: str) -> str:
@@ -122,7 +122,7 @@ class Lines:
     def __init__(self, reading: ReadOptions, note: Note, *, is_stream: bool = False) -> None:
         self._reading = reading
         self._is_stream = is_stream
-        """The bytes come from another program: only with a byte order mark or --encoding does CR LF lose its CR."""
+        """Whether the input is a stream. CR LF then loses its CR only with a byte order mark or --encoding."""
         self._is_marked = False
         self._note = note
         self._begun = False
@@ -136,9 +136,9 @@ class Lines:
         self._searched = 0
         """This many bytes of the first line are known to contain no line ending."""
         self._end: bytes | None = b"\n" if reading.exact or not reading.is_text else None
-        """Bytes that end each line; None: the first line decides."""
+        """The line ending, or None until it is detected from the first line."""
         self._drops_cr: bool | None = False if reading.exact or reading.is_text else None
-        """Whether plain lines lose a CR at their end; None: the first line decides."""
+        """Whether a trailing CR is removed from plain lines, or None until it is detected from the first line."""
         self._number = 0
 
     @property
@@ -233,7 +233,7 @@ class Lines:
     def _cut(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
         chunk, fault = self._decoded(chunk, final=final)
         searched = len(self._rest)
-        self._rest += chunk  # only what is new is looked at: a long line comes in many chunks
+        self._rest += chunk  # search only new bytes, because a long line arrives in many chunks
         if self._end is None:
             self._end = _line_end(self._rest, self._searched, final=final or fault is not None)
             if kept := chunk.rstrip(b"\r"):
@@ -256,7 +256,7 @@ class Lines:
     def _finished(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
         if self._drops_cr is None and not final:
             self._drops_cr = self._is_cr_lf(lines[0])
-        if self._is_marked and not self._reading.is_text:  # files that were joined have a mark each
+        if self._is_marked and not self._reading.is_text:  # concatenated files each have a byte order mark
             lines = [line.removeprefix(UTF8_MARK) for line in lines]
         return [line.removesuffix(b"\r") for line in lines] if self._drops_cr else lines
 

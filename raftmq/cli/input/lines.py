@@ -22,14 +22,14 @@ _CHUNKS_AHEAD = 16
 _GZIP = b"\x1f\x8b\x08"
 
 Unreadable = (OSError, EOFError, zlib.error)
-"""Errors that reading a file raises, packed or not."""
+"""The errors that reading a plain or compressed file can raise."""
 Item = bytes | Exception | None
 
 
 async def read_lines(
     files: Sequence[Path], reading: ReadOptions | None = None, *, quiet: bool = False
 ) -> AsyncIterator[list[bytes]]:
-    """Yield a file's lines in chunks, without line endings.
+    """Yield the lines of `files` in chunks, without line endings.
 
     Raises CommandError on failure, including for a line that is too long for any topic. That limit keeps a file without
     line endings from filling the memory.

@@ -34,12 +34,12 @@ class Input:
     key: str | None = None
     """The field or column that is the key."""
     separator: bytes = b""
-    """Separates key and value in a line of text; empty: lines have no keys."""
+    """The separator between key and value in a line of text. If it is empty, lines have no keys."""
     delimiter: str | None = None
-    """Separates the fields of CSV; None: the first rows decide."""
+    """The CSV delimiter, or None to detect it from the first rows."""
     reading: ReadOptions = field(default_factory=ReadOptions)
     deletes: bool = False
-    """Each line of text is a key that is to be deleted."""
+    """Whether each line of text is a key for which a tombstone is sent."""
     quoting: Quoting = "auto"
 
     def parser(self, note: Note = lambda _: None) -> Parser:
@@ -76,7 +76,7 @@ def json_fields(line: bytes) -> dict[str, object]:
     try:
         fields = json.loads(line)
     except UnicodeDecodeError:
-        text_of(line)  # says what is wrong
+        text_of(line)  # raises a descriptive error
         raise
     except ValueError as error:
         if line.startswith(b"["):
@@ -107,10 +107,10 @@ def _key(value: object) -> bytes | None:
 
 
 def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
-    """Return a parser that uses each JSON line unchanged as a record's value."""
+    """Convert a JSON line to a record whose value is the line itself, without re-encoding it."""
     line = line.strip()
     if not exact:
-        line = line.removeprefix(UTF8_MARK)  # in the middle of a file too, where files were joined
+        line = line.removeprefix(UTF8_MARK)  # concatenated files have one in the middle
     if not line:
         return []
     fields = json_fields(line)
@@ -122,7 +122,7 @@ def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
 
 
 def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
-    """Return a parser that converts each CSV row to a JSON object, keyed by column name."""
+    """Convert each CSV row to a record whose value is a JSON object, keyed by column name."""
     return [
         (
             None if table.key is None else row[table.key].encode(),

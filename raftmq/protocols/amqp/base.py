@@ -1,6 +1,6 @@
 """Base classes of AMQP connections and channels, with the methods that their channels, publishers and consumers use.
 
-Connection ──owns──> Channel ──owns──> Publishing, Consuming
+Connection ──owns──> Channel ──owns──> ChannelPublisher, ChannelSubscriber
 BaseConnection <──── BaseChannel <──── both
 """
 

@@ -42,8 +42,7 @@ class DeadLetterRoutes:
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
     def route_dead_letter(self, declared: Declaration, message: Message, reason: str) -> None:
-        """Publish a dead letter that cannot be kept in its queue to the dead-letter exchange, or drop it if there is
-        none."""
+        """Dead-letter a message that cannot be parked, or drop it if its queue has no dead-letter exchange."""
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:
             self._context.messages["dropped"] += 1

@@ -329,9 +329,9 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
 
 
 def _is_plain_pattern(key: str) -> bool:
-    """Return whether raftmq's own API accepts this binding key as a pattern, so that the binding needs no AMQP label.
+    """Return whether raftmq's own API accepts this key as a pattern. Other keys must be marked in the binding's label.
 
-    raftmq's own API takes a word such as ``C#`` for a mistake, whereas RabbitMQ matches it literally.
+    raftmq's own API rejects a word such as ``C#`` as a likely mistake, whereas RabbitMQ matches it literally.
     """
     try:
         check_pattern(key)

@@ -50,8 +50,8 @@ _LEASE = milliseconds(LEASE_MS)
 _Item = tuple[bytes, int, bytes | None]
 """A serialized record, its priority and its key."""
 _NEVER_FITS: _Item = (b"", 0, None)
-"""Stands for a message that even the empty queue rejects. It waits in a batch of its own, so that rejections and their
-dead letters keep the order of publishing."""
+"""A placeholder for a message that is too large even for an empty queue. It waits in a batch of its own, so that
+rejections and their dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
@@ -123,8 +123,7 @@ class Topic(Outbox[_Item]):
         self._add((record, priority, key_of(envelope)), len(record), receipt)
 
     def _exceeds_limit(self, body: bytes) -> bool:
-        """Return whether a single body exceeds the queue's byte limit. The partition does not check this for an empty
-        queue."""
+        """Return whether a body alone exceeds the queue's byte limit. The partition would not check this."""
         settings = self._settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
@@ -200,7 +199,7 @@ class Topic(Outbox[_Item]):
                 is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
                 is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
                 if is_refused or not error.retriable:
-                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may be used
+                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may be spent
                     raise
                 await self._pause(error, tries)
 
@@ -277,7 +276,7 @@ class Topic(Outbox[_Item]):
         if is_use and self._record().settings.unused_ms:
             touch = self._broker.call(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True))
             return (await asyncio.gather(touch, self.count(is_use=False)))[1]
-        if self._settings() is None:  # counting must not make a group
+        if self._settings() is None:  # counting must not create a queue group
             offsets = await self._broker.call(rpc.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
             return sum(one.last_stable_offset - one.log_start_offset for one in offsets.partitions)
         described = await self._call(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())

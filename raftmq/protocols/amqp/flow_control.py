@@ -3,8 +3,8 @@
     in    Reading pauses while waiting frames and messages in flight to their queues exceed `HELD_BYTES`.
     out   Writes are batched per event loop iteration. Deliveries pause while unsent data exceeds `WRITE_BYTES`.
 
-The node keeps reading from a client that is not reading. Some clients write acknowledgements with a blocking call, and
-the two sides would otherwise deadlock.
+The node keeps reading even from a client that has stopped reading its own input. Some clients write acknowledgements
+with a blocking call, and the two sides would otherwise deadlock.
 """
 
 from __future__ import annotations

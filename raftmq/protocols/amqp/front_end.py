@@ -12,7 +12,8 @@ from raftmq.protocols.amqp.vhost import VirtualHost
 from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
 
 REJECTED_MAX = 16
-"""The sockets that are set aside to tell clients that the connection limit is reached. Further clients are reset."""
+"""The number of extra sockets that are used to tell clients that the connection limit is reached. Further clients are
+reset."""
 
 
 class AmqpFrontEnd(FrontEnd):

@@ -152,7 +152,8 @@ class LeasedQueue(Queue):
                 elif len(self._surplus) < self._ahead // 2:
                     await self._receive(min(RECEIVE_MAX, self._ahead + self.consumers.credit(RECEIVE_MAX)))
                 elif self._surplus or not self.consumers.credit(1):
-                    if not (self._ahead and self._surplus):  # else they go along with the next call, or after SURPLUS_S
+                    # Otherwise they are sent with the next call, or after SURPLUS_S.
+                    if not (self._ahead and self._surplus):
                         self._send_settlements()
                     await self._wait_for_credit()
                 else:
@@ -282,7 +283,7 @@ class LeasedQueue(Queue):
             self._leaving = self._leaving or self._context.spawn(self._leave())
 
     async def _leave(self) -> None:
-        """Cancel the pending receive call, so that another worker can become the queue's single active consumer."""
+        """Cancel the pending receive call, so that another worker can become the queue's active one."""
         try:
             if not self._is_waiting:
                 await self._settled.caught_up()  # the next worker starts with the requeued messages
@@ -304,7 +305,7 @@ class LeasedQueue(Queue):
             if self._ahead:
                 self._give_back()  # they go behind the requeued messages
         if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
-            self._wanted.set()  # it goes along with the next call for messages
+            self._wanted.set()  # it is sent with the next receive call
         else:
             self._send_settlements()
 
@@ -358,7 +359,7 @@ class LeasedQueue(Queue):
                 for lease in self._leases:
                     lease.is_new = False
                 for at in range(0, len(tokens), TOKENS_MAX):
-                    with suppress(RaftmqError):  # the next round retries, and leases do not run without a leader
+                    with suppress(RaftmqError):  # the next round retries, and leases do not expire without a leader
                         await self.source.extend(tokens[at : at + TOKENS_MAX])
         finally:
             self._extending = None

@@ -235,7 +235,7 @@ class Queues:
             )
 
     async def delete(self, *queues: MemoryQueue) -> None:
-        """Delete transient queues, and wait until the other nodes have been notified."""
+        """Delete transient queues, and wait until all reachable nodes have been notified."""
         await self._announce_unbound([text for queue in queues for text in self._remove(queue)])
 
     def delete_now(self, queue: MemoryQueue) -> None:

@@ -89,7 +89,7 @@ class Topology:
     async def queue(self, session: Session, name: str, permission: Permission | None) -> Queue:
         """Return an existing queue. The owner of an exclusive queue needs no permission.
 
-        If the permission is that to consume a topic, its queue group is created where it is missing.
+        If `permission` is the permission to consume a topic, a missing queue group is created.
         """
         queue = self._queues.in_memory.get(own_name(name))
         if permission is not None and (queue is None or queue.owner is not session):
@@ -195,7 +195,7 @@ class Topology:
         )
         if life_ms := wanted.arguments.get("x-expires"):
             request.unused.FromMilliseconds(life_ms)
-        with suppress(UnexpectedVersion):  # the caller looks again
+        with suppress(UnexpectedVersion):  # the caller checks the topic again
             await elevated.change(rpc.ALTER_TOPIC, request)
         await self._known_everywhere()
 

@@ -11,18 +11,18 @@
     messages           the supported messages, with group_messages and transaction_messages
     requests           the types of decoded requests (generated)
     errors             Kafka's error code for each broker error
-    records, appends   Produce and ListOffsets; times searches by timestamp
+    records            Produce and ListOffsets, with batch_merging and timestamp_search
     unknown_producers  lets a producer that a partition has forgotten resume its sequence
     fetches            Fetch
-    transactions       producer ids and transactions; transaction_tools has their admin requests
+    transactions       producer ids and transactions; transaction_admin has their admin requests
     topics             Metadata and topic administration
     configs            topic and broker configs; topic_configs maps them to settings, and config_catalog lists the rest
     admin              DeleteRecords, OffsetDelete, log directories and DescribeCluster
-    coordinators       FindCoordinator
+    find_coordinator   FindCoordinator
     groups             the classic consumer group protocol; classic_group is the state of one group
-    members            the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
+    consumer_protocol  the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
     offsets            committed offsets, for both protocols
-    group_tools        consumer group administration
+    group_admin        consumer group administration
     authorized_operations  what a client may do with a topic, a group or the cluster
 
 Kafka clients share topics, records, committed offsets, users and ACLs with gRPC clients. Each handler calls methods of

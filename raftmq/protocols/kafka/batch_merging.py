@@ -59,7 +59,7 @@ class Appends:
         return await append.response
 
     def _begin(self, key: Key, session: Session) -> None:
-        """Send the buffered batches to their partition leaders.
+        """Start the appends that are buffered for one partition, merging batches where possible.
 
         Tasks start in creation order, and reach the partition before they first wait. Appends that arrive before that
         go into the next round.
@@ -115,7 +115,7 @@ async def _send(appends: Sequence[_Append], session: Session) -> None:
         for append in appends:
             await _send([append], session)
         return
-    except Exception as error:  # noqa: BLE001  a bug is reported where the answer is waited for
+    except Exception as error:  # noqa: BLE001  the waiting caller reports the bug
         _fail(appends, error)
         return
     for append, count in zip(appends, counts, strict=True):

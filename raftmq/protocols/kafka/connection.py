@@ -149,7 +149,7 @@ class _Connection:
 
     def _report(self, problem: Exception) -> None:
         if isinstance(problem, OSError | EOFError | TimeoutError):
-            return  # the client has left, or the network has
+            return  # the client disconnected, or the network failed
         if isinstance(problem, Malformed | CloseConnection | RaftmqError):
             self._server.log_closed(self._session, str(problem))
             return

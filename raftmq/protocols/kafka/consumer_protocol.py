@@ -101,7 +101,7 @@ class MemberHandlers:
         member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
         try:
             group = self._coordinators.known(authorized_member(request.group_id, session))
-            if request.member_epoch == PAUSE:  # its partitions wait for it, until its session is over
+            if request.member_epoch == PAUSE:  # it keeps its partitions until its session expires
                 return {"member_id": member_id, "member_epoch": PAUSE}
             if group is not None and group.classic is not None:
                 return _error_response(
@@ -246,7 +246,7 @@ def _code(error: RaftmqError) -> ErrorCode:
             return ErrorCode.FENCED_MEMBER_EPOCH  # the session has expired, so the member rejoins
         case NotReady():
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
-        case UnknownTopic():  # a missing topic is no error, so this one is hidden by ACLs
+        case UnknownTopic():  # a missing topic is not an error, so this one is hidden by ACLs
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
         case PermissionDenied() if error.field.startswith("topics"):
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -256,6 +256,6 @@ def _code(error: RaftmqError) -> ErrorCode:
             return ErrorCode.UNSUPPORTED_ASSIGNOR
         case FencedMember():
             return ErrorCode.FENCED_INSTANCE_ID
-    if type(error) is PreconditionFailed:  # the group has as many members, or topics, as it may have
+    if type(error) is PreconditionFailed:  # the group has reached its limit of members or topics
         return ErrorCode.GROUP_MAX_SIZE_REACHED
     return coordinator_code(error)

@@ -39,7 +39,7 @@ class FrameReader:
         or EOFError.
         """
         while len(self._arrived) - self._at < _SIZE_BYTES:
-            self._arrived, self._at = self._arrived[self._at :], 0  # an idle connection holds nothing that was taken
+            self._arrived, self._at = self._arrived[self._at :], 0  # release consumed bytes before idling
             async with asyncio.timeout(IDLE_S):
                 more = await self._reader.read(CHUNK_BYTES)
             if not more:

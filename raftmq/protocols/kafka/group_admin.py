@@ -199,5 +199,5 @@ def _shown(data: bytes, read: Read, session: Session) -> bytes:
     try:
         topics = read(data, 0)[0].topics
     except (Malformed, struct.error, IndexError):
-        return data  # of members that are no consumers
+        return data  # the member is not a consumer
     return data if all(session.sees(Resource.TOPIC, topic.name) for topic in topics or ()) else b""

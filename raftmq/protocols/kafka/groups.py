@@ -179,13 +179,14 @@ class GroupHandlers:
                 last_seen_at=_now(),
             )
             known = self._coordinators.known(name)
-            if known is not None and known.members:  # they speak gRPC: members of both kinds would read everything
+            # The group has members of the other protocol, and both kinds would read every partition.
+            if known is not None and known.members:
                 raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
             joining = group.join(member, request.protocol_type, _now())
             self._watch(name)
             joined = await joining
             self._watch(name)
-            if group.state is State.STABLE:  # a member was restarted, and has the place of an earlier one
+            if group.state is State.STABLE:  # a restarted member has replaced its previous instance
                 await self._save(name, group)
         except (GroupError, RaftmqError) as error:
             self._watch(name)
@@ -213,7 +214,7 @@ class GroupHandlers:
             return {"assignment": await syncing}
         except (GroupError, RaftmqError) as error:
             code = coordinator_code(error)
-            is_new = code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS  # it knows nothing of this round
+            is_new = code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS  # a new coordinator does not know this rebalance
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
     async def _keep(self, name: GroupName, group: ClassicGroup) -> None:

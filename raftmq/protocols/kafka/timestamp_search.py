@@ -203,7 +203,7 @@ class NewestRecords:
 
 
 def _latest_ms(batch: BatchRow, by_log: bool = False) -> int:
-    if by_log:  # of a compacted part, batches have the time of their first record; the others were in the same second
+    if by_log:  # after compaction, a batch has the time of its first record, and the others are from the same second
         return batch.wall_ms - batch.wall_ms % 1000 + 999 if batch.span else batch.wall_ms
     header = types_pb2.BatchHeader.FromString(batch.header)
     if header.last_timestamp_ms and (header.codec == types_pb2.CODEC_KAFKA or header.count == 1):

@@ -3,7 +3,7 @@
 A setting is known by its Kafka name, or by its raftmq name if it has none. Kafka writes "no limit" as -1 or as the
 largest number, and raftmq as 0.
 
-`TopicSettings.kafka_settings` stores what the settings cannot tell, so that a tool finds exactly what it has set:
+`TopicSettings.kafka_settings` stores what the settings cannot express, so that a tool finds exactly what it has set:
 configs without an effect here, values that were adjusted to raftmq's range, and values that equal the default. A config
 is rejected if Kafka does not have it either, or if its value promises behaviour that raftmq does not provide.
 """
@@ -217,8 +217,8 @@ async def write(
 ) -> ResponseT:
     """Send the broker a request that creates a topic or changes its settings.
 
-    During an upgrade, drop those without effect that the cluster cannot store yet, and lower the batch size limit to
-    what it allows.
+    During an upgrade, drop the settings without effect that the cluster cannot store yet, and lower the batch size
+    limit to what it allows.
     """
     idle = [[TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
     if not has_time_of_append(request.kafka_settings):

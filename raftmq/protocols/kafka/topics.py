@@ -112,7 +112,7 @@ class TopicHandlers:
             try:
                 return await create(topic)
             except InvalidArgument:
-                # Programs create their topics at each start. What else they ask for does not matter if these are there.
+                # Programs create their topics at every start. If these exist, the rest of the request does not matter.
                 bare = admin_pb2.CreateTopicRequest(name=topic.name, validate_only=True)
                 try:
                     await session.call(rpc.CREATE_TOPIC, bare)

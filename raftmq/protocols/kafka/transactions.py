@@ -55,7 +55,8 @@ class TransactionHandlers:
         if request.transactional_id is not None:
             return await self._begin(request, version, session)
         wanted = broker_pb2.InitProducerRequest()
-        if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:  # else it goes on under a new id
+        # Otherwise it gets a new producer id.
+        if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:
             wanted.producer_id, wanted.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
             found = await session.call(rpc.INIT_PRODUCER, wanted)

@@ -74,7 +74,7 @@ class RequestHandler:
             response = (
                 _response(result) if service is None else _in_xml(partial(query_protocol.answer, service, name, result))
             )
-        except Exception as error:  # noqa: BLE001  one request must cost neither the others nor the node
+        except Exception as error:  # noqa: BLE001  a bug must fail only this request
             sqs_error = _error_of(error)
             if service is query_protocol.SNS:
                 sqs_error = sns.to_sns_error(error if isinstance(error, RaftmqError) else sqs_error, name)

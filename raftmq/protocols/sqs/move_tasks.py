@@ -1,7 +1,7 @@
 """Message move tasks, which redrive the messages of a dead-letter queue.
 
-A task is stored in the label of its source queue, so every node can report it and it survives any of them. The leader
-of the source's first partition runs it::
+A task is stored in the label of its source queue, so every node can report it and it survives the loss of any node. The
+leader of the source's first partition runs it::
 
     lease ──> append copies, each with an id derived from its source offset ──> acknowledge
 

@@ -119,7 +119,7 @@ def _shaped(tree: Json | str) -> Any:
         if name in _LISTS:
             found.setdefault(_LISTS[name], []).extend(map(_shaped, _elements(name, value)))
             if name == "AttributeName" and isinstance(value, str):
-                found[name] = value  # no list to SNS
+                found[name] = value  # SNS does not treat it as a list
         elif name in _MAPS:
             found.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
         else:

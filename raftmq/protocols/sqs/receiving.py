@@ -67,7 +67,7 @@ async def receive_message(session: Session, params: Json) -> Json:
     if not messages:
         return {}
     if not visibility_s:
-        with suppress(RaftmqError):  # then they come back with the end of the shortest lease
+        with suppress(RaftmqError):  # on failure, they reappear when the shortest lease expires
             await _hide(session, queue, [message.token for message in messages], 0)
     session.context.messages["received"] += len(messages)
     return {"Messages": [formatter.format(message) for message in messages]}

@@ -5,8 +5,8 @@
     headers "sqs:..."   SQS's system attributes; no message attribute can have such a name
     other headers       the message attributes, as plain names and values for readers of other protocols
 
-Any producer can write any header, so every record must convert to a valid message, and the headers that speak for the
-broker count only with a valid seal. docs/message-format.md describes the mapping for users.
+Any producer can write any header, so every record must convert to a valid message, and headers that only the broker
+should write are trusted only with a valid seal. docs/message-format.md describes the mapping for users.
 """
 
 from __future__ import annotations
@@ -236,8 +236,8 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
 
 
 def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
-    """Return the record headers that hold SQS system attributes, omitting those whose signature (seal) is missing or
-    invalid."""
+    """Return the record headers that hold SQS system attributes. Headers that need a seal (the broker's signature) are
+    omitted if it is missing or invalid."""
     found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
     if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
         found = {name: value for name, value in found.items() if name not in _SEALED}

@@ -90,7 +90,7 @@ class Logins:
             caller = Caller.user(calls.authenticator.session(token).name)
             await self._gateway.client(request, caller).call(rpc.LOGOUT, access_pb2.LogoutRequest(token=token), CALL_MS)
         except Unauthenticated:
-            pass  # there is none, or it has ended
+            pass  # there is no session, or it has ended
         except RaftmqError as error:
             error.message = (
                 f"this browser is logged out; any copy of its session stays valid until it expires: {error.message}"

@@ -37,7 +37,7 @@ class Console:
         routes.add_get("/static/{name:.+}", self._file)
         checked = self._gateway.checked
         routes.add_get("/api/session", checked(self._logins.who))
-        routes.add_post("/api/session", checked(self._logins.who))  # by which browsers name the page's own site
+        routes.add_post("/api/session", checked(self._logins.who))  # POST, so that browsers send the page's origin
         routes.add_post("/api/login", checked(self._logins.login))
         routes.add_post("/api/logout", checked(self._logins.logout))
         routes.add_post("/api/{service}/{method}", checked(self._gateway.respond))

@@ -48,7 +48,7 @@ class Resource:
     """Builds the request that creates the resource, for a cluster version. Hashing a password takes long, so this is
     called only if the resource is missing."""
     settings: Mapping[str, Value] = field(default_factory=dict)
-    """The settings that the file states. An existing resource is compared in these only."""
+    """The settings that the file states. Only these are compared with an existing resource."""
 
 
 def load_resources(file: Path) -> list[Resource]:

@@ -26,7 +26,7 @@ _log = structlog.get_logger(__name__)
 
 
 async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Sequence[Resource]) -> None:
-    """Create the missing resources with the node's rights, and retry those that fail until all exist.
+    """Create the missing resources with the node's permissions, and retry those that fail until all exist.
 
     The node first catches up with the controller. With older metadata it could miss a queue group, and replace the
     settings that an operator has given it.

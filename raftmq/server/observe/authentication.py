@@ -51,7 +51,7 @@ async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
         return by_connection(request)
     authenticator = node_core.dispatcher.authenticator
     session = request.cookies.get(session_cookie(request, authenticator.cluster_id))
-    # The session comes first: a browser goes on sending a password that it was once asked for, also an old one.
+    # Prefer the session, because a browser keeps sending a password that it was once asked for, even an old one.
     shown = [f"Bearer {session}" if session else "", request.headers.get("Authorization", "")]
     problem: Unauthenticated | None = None
     for authorization in filter(None, shown):

@@ -48,7 +48,7 @@ class Pages:
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
         GCCollector(registry=self._own)
-        # One thread: scrapes that come faster than they are answered wait for each other, and not for the node's work.
+        # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
         self._profile = profile

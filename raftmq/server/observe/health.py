@@ -37,18 +37,18 @@ class NodeState:
     missing: str = ""
     """Which nodes do not respond and what to do about it, while this node knows no controller leader."""
     removed: bool = False
-    """An operator has removed this node from the cluster."""
+    """Whether an operator has removed this node from the cluster."""
     trouble: str = ""
     """The problem that keeps this node out of the cluster until an operator acts."""
     halted: tuple[tuple[str, str], ...] = ()
     """The halted replicas, each with the reason. They stay halted until the process restarts."""
     serving: bool = False
-    """The node listens for clients."""
+    """Whether the node is listening for clients."""
     stopping: bool = False
     failure: str = ""
     """Why the process is about to end: the disk has failed, or an invariant is broken."""
     busy_s: float = 0.0
-    """How long the present write or sync has taken so far."""
+    """The elapsed time of the write or sync in progress."""
     stalled: str = ""
     """Why the current write could not start."""
     disk: DiskLevel = DiskLevel.AMPLE

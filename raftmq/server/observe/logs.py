@@ -4,9 +4,9 @@ The reader of a node's stderr may stop (a terminal on Ctrl-S, a pipe whose reade
 write to stderr then blocks, and the event loop must not wait for it. So lines are queued. When the queue is full, new
 lines are dropped and counted; once the sink takes lines again, a log line says how many were dropped.
 
-All that Python code of this process prints goes through the queue: structlog, the standard library's logging, and
+Everything that this process prints from Python goes through the queue: structlog, the standard library's logging, and
 ``sys.stderr`` itself, each line as key=value pairs. Only native code writes to the descriptor directly: its last output
-before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.run_node``).
+before a crash must not be lost. gRPC's native code is needlessly verbose, so it is silenced (``cli.run_node``).
 
 A line that names a Raft group also names its topic and partition, and a line about a failure says what the failure
 means (``log_advice``).
@@ -31,9 +31,9 @@ from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId, NodeI
 from raftmq.server.observe.log_advice import ADVICE
 
 QUEUE_BYTES_MAX = 4 * 1024 * 1024
-"""The queue holds at most this much while the reader is blocked, which is some ten thousand lines."""
+"""The queue holds at most this much while the reader is blocked, which is on the order of ten thousand lines."""
 LINE_BYTES_MAX = 64 * 1024
-"""Longer lines are cut."""
+"""Longer lines are truncated."""
 PLACES_MAX = 10_000
 """The names of at most this many partitions are cached, for lines that are logged after their topic was deleted."""
 Place = tuple[str, PartitionId]

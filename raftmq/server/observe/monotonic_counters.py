@@ -55,7 +55,7 @@ class Outcomes:
         group."""
         term = replica.node.term
         last_term, last = self._last.get(replica.id, (None, {}))
-        # If the log has had only one leadership so far, this leadership has counted everything.
+        # If this is the log's first leader term, all of its counts arose under this leader.
         is_known = term in (last_term, replica.node.term_at(LogIndex(1)))
         for queue, (name, counted) in queues.items():
             before = last.get(queue, _NOTHING) if is_known else counted

@@ -34,7 +34,7 @@ class NodeParts:
     config: NodeConfig
     counts: CallCounts
     lines_dropped: Callable[[], int] = lambda: 0
-    """Log lines lost so far."""
+    """Returns the number of log lines that were dropped so far."""
     security: Security = PLAIN_TEXT
     identity: StoreIdentity | None = None
     formation: Formation | None = None
@@ -85,7 +85,7 @@ class NodeParts:
 def _halted(node_core: NodeCore) -> Iterator[tuple[str, str]]:
     """Yield the names of halted replicas, and why they are halted."""
     topics = node_core.controller.image.groups
-    is_given_up = bool(node_core.recovery.trouble)  # then all are halted, and no restart helps
+    is_given_up = bool(node_core.recovery.trouble)  # then all replicas are halted, and a restart would not help
     for number, group in sorted(node_core.replicas.groups.items()):
         if group.halted is not None and not is_given_up:
             topic, partition = topics.get(number, ("", 0))

@@ -30,7 +30,7 @@ class HttpPort:
         plain_text: PlainTextClients | None = None,
         listener: ClientListener | None = None,
     ) -> None:
-        """Create the HTTP listener. Unauthenticated clients see only the health status that load balancers need.
+        """Create the HTTP listener. Unauthorized clients see only what load balancers need.
         `further` runs on a thread, loads additional pages and returns a function that adds their routes. For
         `plain_text`, see `ClientPort`. The port is that of `listener`, by default the node's own."""
         self._listener = listener or client_listeners(observed.config, observed.security)[0]

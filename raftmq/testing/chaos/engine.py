@@ -61,14 +61,14 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
                 arena = await start_cluster(experiment, settings, means, view, stack)
                 begun = True
                 await _Run(experiment, settings.seed, arena, history, view, fault_log).run()
-            except Exception as error:  # noqa: BLE001  whatever it is, nothing was shown: a slow machine, a bug
+            except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
                 began = "the run broke off" if begun else "the cluster did not come up"
                 view.note(f"{began}: {_said(error)}")
                 history.write("broken", message=f"{began}: {_said(error)}")
             except asyncio.CancelledError:
                 history.write("broken", message="the run was interrupted")  # for `raftmq chaos check`
                 raise
-    except Exception as error:  # noqa: BLE001  what was set up cannot be taken down: the next run may not be alone
+    except Exception as error:  # noqa: BLE001  teardown failed, so processes may be left over
         left = f"the run could not be ended: {_said(error)}"
     finally:
         (folder / FAULTS_FILE).write_text("".join(json.dumps(entry) + "\n" for entry in fault_log))
@@ -315,7 +315,7 @@ class _Run:
         """Run one step of a fault. A failure makes the run invalid but does not end it."""
         try:
             await step
-        except Exception as error:  # noqa: BLE001  the fault's log says what it was
+        except Exception as error:  # noqa: BLE001  the fault's log records the error
             entry["error"] = _said(error)
 
     def _healed(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
@@ -342,7 +342,7 @@ async def _end_all(tasks: Sequence[asyncio.Task[None]]) -> None:
         task.cancel()
     for result in await asyncio.gather(*tasks, return_exceptions=True):
         if isinstance(result, Exception) and not isinstance(result, RaftmqError):
-            raise result  # a workload with a bug must not pass for a quiet one
+            raise result  # a crashed workload must not look like an idle one
 
 
 def _write_json(path: Path, content: object) -> None:

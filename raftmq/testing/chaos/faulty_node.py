@@ -100,7 +100,7 @@ class FaultyReceiver:
             self._later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
         if self._past and self._drawn(Order.REPLAY):
             old_peer, old = self._past[self._rng.randrange(len(self._past))]
-            # Another boot's stream would have been refused.
+            # A stream from another boot of the node would have been rejected.
             if self._boots[old_peer.node] == old_peer.boot:
                 self._count(Count.REPLAYED)
                 self._later(0.0, old_peer, old)

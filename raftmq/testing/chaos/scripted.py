@@ -22,7 +22,8 @@ from raftmq.testing.chaos.verdict import HISTORY_FILE
 from raftmq.testing.history.recording import Recorder
 
 _EXPERIMENT = Experiment(name="pytest", shows="", faults=(Cut(fault="cut", at=0),))
-"""Its cut makes the nodes start with the message layer if there is no toxiproxy-server."""
+"""A placeholder experiment. Its `cut` fault makes the nodes start with the message layer if there is no
+toxiproxy-server."""
 
 
 class ScriptedCluster:

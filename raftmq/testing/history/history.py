@@ -192,11 +192,11 @@ class Metadata(NamedTuple):
     is_last: bool
     """Whether this was reported at the end of the run, when no replica was being replaced any more."""
     store: int = 0
-    """The id of the node's disk. 0: unknown."""
+    """The id of the node's disk, or 0 if it is unknown."""
     is_exact: bool = False
     """The list contains exactly the assigned replicas, without replicas that are being added or removed."""
     digest: str = ""
-    """The digest of all metadata of this version. Empty: unknown."""
+    """The digest of all metadata of this version. It is empty if it is unknown."""
 
 
 class Resources(NamedTuple):
@@ -276,10 +276,10 @@ class Commit:
     offset: int
     invoked: int
     begins: bool | None = None
-    """Whether the commit sets the offset at which the group begins, before any member reads the partition. None:
-    unknown."""
+    """Whether the commit sets the offset at which the group begins, before any member reads the partition. It is None
+    if that is unknown."""
     begins_at_most: int | None = None
-    """The highest offset at which the group may begin. None: unknown."""
+    """The highest offset at which the group may begin, or None if it is unknown."""
     returned: int = NEVER
     outcome: Outcome = Outcome.INFO
 
@@ -291,7 +291,7 @@ class Read(NamedTuple):
     returned: int
     offsets: Mapping[str, int]
     asked: frozenset[str] | None = None
-    """The partitions in the request. None: all partitions."""
+    """The partitions in the request, or None for all partitions."""
 
 
 @dataclass
@@ -305,7 +305,7 @@ class Group:
     commits: list[Commit] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
     at_most_once: bool = False
-    """Members commit records before they process them."""
+    """Whether members commit records before they process them."""
 
     @cached_property
     def partitions(self) -> list[str]:
@@ -425,13 +425,13 @@ class Queue:
     """The group's message counts for each partition. Empty if the group could not be described at the end of the
     run."""
     expiry_fails: bool = True
-    """An expired lease counts as a failure."""
+    """Whether an expired lease counts as a failure."""
     deliveries_max: int = 0
     """The maximum number of deliveries of a message. 0 means no limit."""
     late_acks: bool = False
-    """An acknowledgement also counts after its lease has expired, unless another worker holds the message."""
+    """Whether an acknowledgement also counts after its lease has expired, unless another worker holds the message."""
     key_runs: bool = False
-    """Workers lease several messages of one key at once, and work on them in their order."""
+    """Whether workers lease several messages of one key at once, and process them in order."""
 
     def may_be_late(self, settlement: Settlement) -> bool:
         """Return whether the group may accept this settlement after its lease has expired."""

@@ -153,7 +153,7 @@ def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
                     oversleeps = int(session_ms * rng.choice((600, 1_500, 2_000)))
             end = rng.choices(("leave", "kill", "stay"), weights=(4, 3, 2))[0]
             lives.append(Life(at, length, end, instance, nap, oversleeps, rng.random() < 0.3))
-            # The next one may be there before this one has gone.
+            # The next member may start before this one has left.
             at += length + (rng.randrange(600_000) if rng.random() < 0.6 else -rng.randrange(length))
             if end == "stay":
                 break

@@ -55,7 +55,7 @@ class GroupHistory:
     begins_at_most: Callable[[Partition], int]
     """The highest offset at which a group that begins now may begin."""
     is_timely: bool
-    """Clocks are right in this run, so that sessions end when both sides think that they do."""
+    """Whether clocks are accurate in this run, so that members and coordinators agree on when sessions end."""
     alive: dict[str, set[str]] = field(default_factory=dict)
     """The live processes of each instance id."""
     rivals: set[str] = field(default_factory=set)

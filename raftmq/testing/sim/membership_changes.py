@@ -197,7 +197,7 @@ class Members:
         elif known.leaving:
             self._operate(lambda operations: operations.remove_node(node, TIMEOUT_MS))
         elif self._healing:
-            self._going = None  # no other node could take what it holds
+            self._going = None  # no other node could take its replicas
         else:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 

@@ -84,10 +84,10 @@ class QueuePlan:
     ahead_ms: int = 400
     """How far ahead records are scheduled, at most."""
     own_leases: bool = False
-    """Its workers often give a message a lease of its own."""
+    """Whether its workers often set per-message leases."""
     key_run_max: int = 1
     runs: bool = False
-    """Workers give their messages to `QueueWorker.run`, which acknowledges most of them."""
+    """Whether workers process their messages through `QueueWorker.run`, which acknowledges most of them."""
 
     @property
     def name(self) -> str:
@@ -459,7 +459,7 @@ class Worker:
             case _:
                 lease_ms = self._plan.settings.lease_ms if alone_ms is None else alone_ms
                 await message.extend(lease_ms, alone=alone_ms is not None)
-                if left_ms := message.lease_left_ms:  # 0 may be old: this process may have been stopped
+                if left_ms := message.lease_left_ms:  # 0 may be stale if this process was paused
                     said.until = self._now() + left_ms * 1000
 
 

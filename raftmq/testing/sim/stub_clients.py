@@ -149,7 +149,7 @@ class _NamedSender:
             if send.answer is Answer.OK:
                 assert place.offset == send.offset, f"{send}, then at offset {place.offset}"
             elif place.duplicate and len(sends) > 1:
-                await self._call(channel, [send])  # only that tells in which entry the original is
+                await self._call(channel, [send])  # only this call reveals the original's log entry
             else:
                 self._task.oracle.sent(send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0))
                 del self.open[send.value]

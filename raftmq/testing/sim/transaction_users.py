@@ -158,7 +158,7 @@ class User:
             request.producer_id, request.producer_epoch = before.producer_id, before.producer_epoch
         claim, self._is_sure = self._history.taking_over(self.life.id), True
         if self._claim is not None and request.producer_id:
-            claim.invoked = self._claim.invoked  # it goes on with what it has
+            claim.invoked = self._claim.invoked  # it keeps its producer id
         self._claim = claim
         answer = await self._ask(lambda node: node.transactions.BeginTransaction, request)
         # With a producer id, the coordinator would recognize a repeated call.
@@ -211,7 +211,7 @@ class User:
         if self.life.keeps_epoch and not self._enlisted:
             if not within:
                 raise CallTimedOut
-            return transaction  # by the older protocol there is nothing to end
+            return transaction  # in the older protocol, there is nothing to end
         return await self._end(unit, transaction, commit=rng.random() < plan.commits)
 
     async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:

@@ -98,7 +98,7 @@ async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {})
             ) as producer:
                 number = await _bursts(task, plan, producer, number, dress)
         except RaftmqError as error:
-            # A producer that was ended (fenced, a gap) is replaced by a new one, as a program would restart.
+            # Replace a producer after a fatal error (fencing or a sequence gap), as a restarted program would.
             task.oracle.counts[f"producer ended {error.reason}"] += 1
             await task.rest(0.2)
 
@@ -156,7 +156,7 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
             expected = task.oracle.out_of_range(key, expected, error)
         except RaftmqError as error:
             task.oracle.counts[f"consumer {error.reason}"] += 1
-            # One disk that cannot read does not lose anything: others hold the same records.
+            # An unreadable disk loses no data, because other replicas hold the same records.
             if not error.retriable and not isinstance(error, (NotFound, DataLoss)):
                 raise
             await task.rest(0.1)

@@ -113,7 +113,7 @@ class StubLoad:
 
     topic: str
     leaders: Mapping[int, str]
-    """Partition -> address of its leader."""
+    """The address of each partition's leader."""
     setting: CallsBenchmark
 
     async def run(self, signals: Signals) -> ProduceResults:

@@ -36,7 +36,7 @@ class BenchCluster:
         self.client = client
         self.addresses = addresses
         self.keep = False
-        """Whether logs and data of an own cluster are left for a look."""
+        """Whether to keep the logs and data of a temporary cluster for inspection."""
         self.is_own = own
         self._nodes = nodes
 
@@ -88,7 +88,7 @@ class BenchCluster:
             )
         except RaftmqError as error:
             if not error.retriable:
-                raise  # else it may be there, and its leaders may only be late
+                raise  # otherwise the topic may exist and still be electing leaders
         return await self.wait_leaders(name)
 
     async def wait_leaders(self, topic: str, without: NodeId | None = None) -> TopicDescription:
@@ -158,7 +158,7 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
     if directory is None:
         with using(target.tls):
             async with target.client() as client:
-                # Where the nodes of the configuration run on this machine, they can be looked at.
+                # If the configured nodes run on this machine, their resource usage can be measured.
                 nodes = None if target.bootstrap else LocalCluster(load(target.config), config_file=target.config)
                 yield BenchCluster(client, target.addresses, nodes, own=False)
         return

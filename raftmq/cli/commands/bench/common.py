@@ -69,7 +69,7 @@ AcksOption = Annotated[AcksName, typer.Option("--acks", help="The acknowledgemen
 Benchmark = Callable[[BenchCluster, Floors], Awaitable[Result]]
 
 
-@dataclass(frozen=True)  # its signature is that of every command
+@dataclass(frozen=True)  # its fields become options of every benchmark command
 class Setup:
     """These options, common to all benchmarks, say where a benchmark runs and where its result goes."""
 

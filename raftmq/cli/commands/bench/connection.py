@@ -50,7 +50,7 @@ async def _identity(address: str) -> Metadata | None:
     session = session_of("", None, None, None, credentials)
     node = NodeChannel(parse_addresses(address)[0], session, credentials)
     try:
-        # The client signs in where the node asks for it.
+        # The client logs in if the node requires it.
         await node.call(node.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=SIGN_IN_MS)
         return session.metadata
     finally:
@@ -73,7 +73,7 @@ class _AuthenticatedChannel:
 
 @contextmanager
 def using(tls: Path | raftmq.Tls | None) -> Iterator[None]:
-    """Use the certificate file `tls` for all connections in this block, including those of child processes."""
+    """Use the certificate file `tls` for the benchmark's connections in this block, and in workers that it starts."""
     before = os.environ.pop(TLS_VARIABLE, None)
     file = tls.ca if isinstance(tls, raftmq.Tls) else tls
     if file is not None:

@@ -28,7 +28,8 @@ PAUSE_SECONDS = 0.005
 """The pause between two batches. It lets an outage be measured to a few milliseconds without loading the machine."""
 IN_FLIGHT = 4
 DOWN_SECONDS = 2.0
-"""A killed node stays down this long, so that the pause at its restart is not mistaken for the pause at its death."""
+"""A killed node stays down this long, so that the pause at its restart is not mistaken for the pause when it was
+killed."""
 QUIET_SECONDS = 1.0
 """The minimum wait before the next kill. Up to as much again is added, so that kills do not align with heartbeats."""
 

@@ -142,7 +142,7 @@ def _sync(directory: Path, size: int, seconds: float) -> Percentiles:
 
 # -- the echo server ---------------------------------------------------------------------------------------------------
 
-# A bare gRPC server in a process of its own: the least that a broker's call can cost.
+# A bare gRPC server in a separate process, which shows the minimum cost of a call to a broker.
 
 
 UNARY = "/bench.Echo/Unary"

@@ -27,7 +27,7 @@ VARIANTS = 16
 IN_FLIGHT_MAX = 64
 """The limit on batches in flight across all partitions of one producer. With many partitions, they take turns."""
 BUFFER_BYTES = 256 * 1024 * 1024
-"""The depth of the loop bounds what waits; the client's buffer is not to do it as well."""
+"""The client's buffer size. It is large, so that only the number of batches in flight limits the load."""
 
 
 @dataclass(slots=True)
@@ -36,14 +36,14 @@ class ProduceResults:
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
-    """One per acknowledged batch."""
+    """One sample per acknowledged batch."""
     acknowledged: int = 0
     unknown: int = 0
     """The number of records that failed but may have been stored."""
     failures: Counter[str] = field(default_factory=Counter)
-    """Reason of the error -> records."""
+    """The number of failed records, by error reason."""
     messages: int = 0
-    """The number of gRPC messages that carried the acknowledged records, if the client chose that."""
+    """The number of gRPC messages that carried the acknowledged records, if the client did the batching."""
 
     def acknowledge(self, partition: int, records: int, enqueued_at: float) -> None:
         now = time.monotonic()
@@ -64,7 +64,7 @@ class Setting:
     partitions: int
     producers: int
     size: int
-    """Bytes of a record's value, at least `SIZE_MIN`."""
+    """The size of a record's value in bytes, which is at least `SIZE_MIN`."""
     batch: int
     """The number of records per batch. With 0, records are enqueued one by one and the client batches them."""
     in_flight: int
@@ -112,11 +112,11 @@ class ProduceLoad:
     records: int | None = None
     """The number of records that this producer sends."""
     pause_seconds: float = 0.0
-    """Between two batches of a partition, for a load that is light on purpose."""
+    """The pause between two batches for a partition, which makes the load deliberately light."""
 
     async def run(self, signals: Signals) -> ProduceResults:
         acks = self.setting.acks
-        # Without idempotence the client sends one after the other, lest a retry change the order.
+        # Without idempotence, the client sends one batch at a time, so that a retry cannot reorder records.
         window = self.setting.in_flight if acks in (Acks.ALL, Acks.QUORUM) else None
         async with (
             connect(self.addresses) as client,
@@ -162,7 +162,7 @@ class _Feeder:
         feed = self._feed_batches if self._setting.batch else self._feed_records
         await asyncio.gather(*(feed(partition) for partition in self._plan.partitions))
         await self._producer.flush()
-        await asyncio.sleep(0)  # receipts settle in callbacks, which come one turn of the loop later
+        await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
 
     def _take(self, wanted: int) -> int:
         """Return how many records may be sent now, or 0 once the load has ended."""
@@ -240,7 +240,7 @@ class ConsumeResults:
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
-    """One per stored batch; its latency is from the stamp of its first record to here."""
+    """One sample per stored batch. Its latency runs from the timestamp in its first record until it was read."""
     records: int = 0
 
 
@@ -251,7 +251,7 @@ class ConsumeLoad:
     addresses: str
     topic: str
     starts: Mapping[int, int]
-    """Partition -> offset of the first record to read."""
+    """The offset of the first record to read in each partition."""
     ends: Mapping[int, int] | None = None
     """The exclusive end offsets. If None, they arrive with the stop signal, and the reader continues until then."""
 

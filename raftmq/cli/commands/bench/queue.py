@@ -32,15 +32,15 @@ from raftmq.testing.history.statistics import Sample
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, groups_pb2, groups_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
 
 WORK, HOLD = "work", "hold"
-"""Two groups of one topic: each gets all of its records."""
+"""The names of two queue groups on the same topic. Each receives all of its records."""
 SCHEDULED = 10_000
 LEAD_SECONDS = 4.0
-"""How long after the first of them is written the scheduled records are due: they have to be there by then."""
+"""The time from writing the first scheduled record until the records are due. All must be written by then."""
 LATE_SECONDS_MAX = 120.0
 HOLD_SECONDS_MAX = 300.0
 HOLD_BATCH = 1000
 LEASE_MS = 12 * 3600 * 1000
-"""The longest: no lease runs out while something is counted."""
+"""The longest possible lease, so that none expires during a measurement."""
 
 
 @dataclass(frozen=True)
@@ -300,12 +300,12 @@ async def _counts(cluster: BenchCluster, topic: str, group: str) -> Sequence[Que
 
 # -- loads -------------------------------------------------------------------------------------------------------------
 
-# Bare stubs, straight at the leaders, as a thin client sends them.
+# These loads call the leaders directly through the generated stubs, as a thin client would.
 
 
 DEADLINE_SECONDS = 30.0
 WAIT_MS = 250
-"""How long a call waits at a partition that has nothing, before its worker tries the next."""
+"""How long a call waits at an empty partition before its worker tries the next one."""
 BYTES_MAX = 4 * 1024 * 1024
 PARTITION_SHIFT = 48
 
@@ -316,15 +316,15 @@ class ReceiveResults:
 
     began: float = 0.0
     received: list[Sample] = field(default_factory=list)
-    """One per answer that had messages; its latency is that of the call."""
+    """One sample per response that contained messages, with the latency of the call."""
     settled: list[Sample] = field(default_factory=list)
-    """One per answered Ack."""
+    """One sample per Ack call that got a response."""
     different: int = 0
-    """Messages received, each counted once however often it came."""
+    """The number of distinct messages received, not counting redeliveries."""
     unknown: int = 0
-    """Messages whose Ack failed, and may have been taken all the same."""
+    """The number of messages whose Ack call failed, but may still have taken effect."""
     failures: Counter[str] = field(default_factory=Counter)
-    """Status or reason of an error -> messages, or calls that would have brought some."""
+    """The number of failed messages or failed receive calls, by error status or reason."""
 
     @property
     def messages(self) -> int:
@@ -346,7 +346,7 @@ class ReceiveLoad:
     topic: str
     group: str
     leaders: Mapping[int, str]
-    """Partition -> address of its leader."""
+    """The address of each partition's leader."""
     workers: int
     batch: int
     expected: int
@@ -429,7 +429,7 @@ class CommitLoad:
     topic: str
     group: str
     leader: str
-    """Address of the leader of partition 0."""
+    """The address of the leader of partition 0."""
     coordinator: str
     size: int
     seconds: float
@@ -454,7 +454,7 @@ class CommitLoad:
                 before, now = now, time.monotonic()
                 outcome.produced.append(now - before)
                 offset = groups_pb2.OffsetToCommit(topic=self.topic, partition=0, offset=len(outcome.produced))
-                commit = groups_pb2.CommitOffsetsRequest(group=self.group, offsets=[offset])  # of no member
+                commit = groups_pb2.CommitOffsetsRequest(group=self.group, offsets=[offset])  # as a non-member
                 await groups.CommitOffsets(commit, timeout=DEADLINE_SECONDS)
                 before, now = now, time.monotonic()
                 outcome.committed.append(now - before)

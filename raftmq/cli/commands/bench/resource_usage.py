@@ -27,7 +27,7 @@ class Reading:
     memory_bytes: int
     """The resident memory in bytes."""
     written_bytes: int
-    """Handed to the block layer since its start; 0 where the system does not say."""
+    """The bytes written to the block layer since the process started, or 0 if the system does not report them."""
 
 
 @frozen
@@ -42,7 +42,7 @@ class Usage:
     memory_last: int
     """The resident memory at the last reading, in bytes."""
     memory_slope: float
-    """Bytes per minute, least squares, after the warm-up."""
+    """The memory growth after the warm-up in bytes per minute, from a least-squares fit."""
     written_bytes: int
 
 

@@ -33,7 +33,7 @@ class Floor:
 
     name: str
     value: float
-    """In the unit of the figure."""
+    """The baseline value, in the same unit as the figure."""
 
 
 @frozen
@@ -43,7 +43,7 @@ class Figure:
     name: str
     value: float
     unit: str
-    """``ms`` and ``s`` for times, ``MB`` and ``MB/s`` for 1,000,000 bytes, ``%`` of a core, else what is counted."""
+    """The unit: ``ms`` or ``s``, ``MB`` or ``MB/s`` (1,000,000 bytes), ``%`` of a core, or the thing counted."""
     floor: Floor | None = None
 
     @property
@@ -88,15 +88,15 @@ class Result:
 
     benchmark: str
     setting: str
-    """Everything that it takes to repeat the benchmark."""
+    """A description of all parameters that are needed to repeat the benchmark."""
     figures: Sequence[Figure]
-    """The first is the one that stands for the benchmark in a summary."""
+    """The measured figures. The first one represents the benchmark in a summary."""
     latencies: Sequence[Latency] = ()
     usage: Sequence[Usage] = ()
     checks: Sequence[Check] = ()
     panels: Sequence[Panel] = ()
     payload_bytes: int = 0
-    """Keys and values that were acknowledged while `usage` was watched; 0 if that makes no sense."""
+    """The size of the keys and values acknowledged while `usage` was measured, or 0 if that does not apply."""
     notes: Sequence[str] = field(default=())
 
     @property

@@ -88,7 +88,7 @@ def everything(
 
     async def command() -> None:
         for document in filter(None, (summary, details)):
-            markdown.insert(await asyncio.to_thread(document.read_text), "")  # better to know now than at the end
+            markdown.insert(await asyncio.to_thread(document.read_text), "")  # fail now instead of after the run
         results, failed = await _run_all(
             selection(seconds, kills, partitions, volume),
             Setup(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),

@@ -19,7 +19,7 @@ from raftmq.testing.history import statistics
 
 CALLERS = 64
 BATCH_RECORDS = 1_000
-"""Records between two looks at the clock, and records of a ready-made batch."""
+"""The number of records between two clock readings, and in a pre-built batch."""
 GROUP = "workers"
 
 
@@ -28,7 +28,7 @@ class PlainResults:
     """The measurements from the benchmark of a typical Python application."""
 
     rates: dict[str, float] = field(default_factory=dict)
-    """Records a second, by what the program did."""
+    """The records per second for each way of producing or consuming."""
     alone: list[float] = field(default_factory=list)
     """The seconds from sending each record to its receipt, with no other record in flight."""
     acknowledged: int = 0

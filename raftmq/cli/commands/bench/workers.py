@@ -26,7 +26,7 @@ import uvloop
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.runtime import TLS_VARIABLE
 
-# A fork of this process would take the locks of gRPC's threads with it. So all are forked from one that only imports.
+# Forking this process would copy locks held by gRPC's threads, so workers fork from a server that only imports.
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["raftmq.cli.commands.bench.loads", "raftmq.cli.commands.bench.floor"])
 _TERMINATE_SECONDS = 5.0
@@ -88,7 +88,7 @@ class Worker(Generic[OutcomeT]):
         self._connection, theirs = _CONTEXT.Pipe()
         self._process = _CONTEXT.Process(target=_main, args=(theirs, load, certificate()), daemon=True)
         self._process.start()
-        theirs.close()  # so that its death is the end of the connection
+        theirs.close()  # so that the connection closes when the worker dies
 
     @property
     def pid(self) -> int:
@@ -168,15 +168,16 @@ def certificate() -> str | None:
 
 def _main(connection: Connection, load: Load[Any], certificate: str | None) -> None:
     os.environ[TLS_VARIABLE] = certificate or ""  # this process was forked from one that has an older environment
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the main process's to handle
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl-C
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             word: tuple[_Signal, Any] = _Signal.DONE, runner.run(_run(connection, load))
     except asyncio.CancelledError:
         return
-    except Exception as error:  # noqa: BLE001  whatever it is, the main process has to know
+    except Exception as error:  # noqa: BLE001  every error is reported to the main process
         word = _Signal.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
-    os.set_blocking(connection.fileno(), True)  # the loop listened to it; an outcome may be more than the pipe holds
+    # The event loop made it non-blocking, but a result may exceed the pipe's buffer.
+    os.set_blocking(connection.fileno(), True)
     connection.send(word)
 
 

@@ -30,7 +30,7 @@ from raftmq.testing.history.properties.records import (
 )
 
 SHOWN = 3
-"""How many offenders a failed check names."""
+"""The number of violations that a failed check lists."""
 
 
 @dataclass(slots=True)

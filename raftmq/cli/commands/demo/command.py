@@ -212,5 +212,5 @@ def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
         free = free_ports(3 * len(wanted))
         wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
     nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)
-    # What a topic gets by default is the demo's own: it asks for what it needs.
+    # Ignore the configured topic defaults, because the demo sets what its topics need.
     return with_nodes("demo", nodes, pattern)

@@ -53,7 +53,7 @@ class ProduceResults:
     killed_at: float = 0.0
     restarted_at: float = 0.0
     recovery: asyncio.Task[float] | None = None
-    """Ends when the killed node is in sync again, with the time of that."""
+    """A task that returns the time at which the killed node was in sync again."""
     failure: RaftmqError | None = None
 
 
@@ -129,7 +129,7 @@ class Demo:
 
     async def _drain(self, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
         await producer.flush()
-        await asyncio.sleep(0)  # receipts settle in callbacks, which come one turn of the loop later
+        await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
         produced.ended = asyncio.get_running_loop().time()
         advance(self._rows)
 
@@ -201,7 +201,7 @@ class Demo:
     async def _compare_replicas(self, client: Client) -> Sequence[Replica]:
         """Poll every node's chain hashes until all report the same log indexes or the time is up.
 
-        A node that has just come back may not answer yet, or not know the topic's name: its data catch up first.
+        A node that has just come back may not respond yet, or may not know the topic's name until it has caught up.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SETTLE_SECONDS
@@ -250,15 +250,15 @@ class Report:
     dataset: str
     records: int
     payload_bytes: int
-    """Keys and values, as handed to the producer."""
+    """The total size of the keys and values that were passed to the producer."""
     produce_seconds: float
     """The time from the first record enqueued to the last acknowledgement, including the failover."""
     ack_latency: Percentiles
     killed_node: int
     standstill: Mapping[int, float]
-    """Per partition: the longest time without an acknowledgement around the kill."""
+    """The longest time without an acknowledgement around the kill, for each partition."""
     recovery_seconds: float
-    """From the restart of the killed node until it was in sync everywhere."""
+    """The time from the restart of the killed node until all its replicas were in sync."""
     read_seconds: float
     checks: Sequence[Check]
 

@@ -34,7 +34,7 @@ RECORD_BYTES = 500
 BASKET = 20
 """The number of records in a request."""
 CONCURRENCY = 16
-"""Messages that workers have at once."""
+"""The number of messages that the workers process concurrently."""
 PRODUCE_TIMEOUT_MS = 60_000
 GROWTH_MAX_MIB = 64
 """The most that a node's memory may grow, whatever the load."""
@@ -56,7 +56,7 @@ class Sale:
     served: set[int] = field(default_factory=set)
     memory_before: dict[int, int] = field(default_factory=dict)
     memory_peak: dict[int, int] = field(default_factory=dict)
-    """Resident, in MiB, by node."""
+    """The peak resident memory of each node, in MiB."""
     deepest: int = 0
     checks: list[Check] = field(default_factory=list)
 
@@ -99,7 +99,7 @@ class FlashSale:
         self._view = view
         self._sale = Sale(seconds)
         self._hurry = asyncio.Event()
-        """The rush is over: workers take what is left as fast as they can."""
+        """This is set when the overload ends. The workers then drain the backlog as fast as they can."""
         self._all_served = asyncio.Event()
         self._due = 0.0
 

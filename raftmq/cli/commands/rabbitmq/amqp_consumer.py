@@ -182,7 +182,7 @@ class Source:
     # -- frames ------------------------------------------------------------------------------------------------------
 
     def _send(self, name: str, /, **values: Any) -> None:
-        if not self._writer.is_closing():  # then the next read tells why
+        if not self._writer.is_closing():  # otherwise the next read reports the error
             channel = 0 if name.startswith("connection.") else _CHANNEL
             self._writer.write(methods.frame(METHOD, channel, methods.encode(name, **values)))
 
@@ -193,7 +193,7 @@ class Source:
     async def _answer(self, name: str) -> SimpleNamespace:
         while True:
             while self._answers:
-                if (answer := self._answers.popleft())[0] == name:  # others answer calls that were cancelled
+                if (answer := self._answers.popleft())[0] == name:  # other replies belong to cancelled calls
                     return answer[1]
             if not await self._read(SILENCE_S):
                 raise self._lost(f"has not answered for {SILENCE_S:.0f} s")

@@ -64,11 +64,11 @@ class _Import:
         self._dry_run = dry_run
         self._outcome = ImportResult()
         self._different: set[tuple[str, str]] = set()
-        """Kind and name."""
+        """The kind and name of each existing object that differs from its definition."""
 
     async def run(self) -> ImportResult:
         present = {exchange.name: exchange for exchange in await self._client.exchanges.list()}
-        # Queues first: a cluster that has no room for them, or is too old, refuses before anything leads anywhere.
+        # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
         await self._queues()
         await self._exchanges(present)
         await self._bindings(present)
@@ -129,7 +129,7 @@ class _Import:
         """Return the changes that apply its policies to an existing queue, which an application may have declared."""
         if queue.governed == queue.declared:
             return []
-        if settings is None or not topic.amqp_settings:  # a policy would remove what others keep there
+        if settings is None or not topic.amqp_settings:  # a policy could remove other clients' messages
             self._plan.left_out.add(
                 "policies",
                 "a topic with this name exists, but it was not declared as an AMQP queue",

@@ -59,9 +59,9 @@ class Move:
     progress: Callable[[int], None]
     moved: int = 0
     is_ending: bool = False
-    """May be set at any time."""
+    """Set this at any time to request a graceful stop."""
     _stored: list[int] = field(default_factory=list)
-    """Tags of messages that are here, and not acknowledged yet."""
+    """The delivery tags of messages that are stored in raftmq, but not yet acknowledged at the source."""
 
     async def run(self, wanted: int | None) -> None:
         """Move messages until `wanted` are moved, plus those in flight, or the source is empty. If `wanted` is None,

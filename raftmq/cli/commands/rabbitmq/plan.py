@@ -79,7 +79,7 @@ class Plan:
     """The exported bindings, keyed by their exchange and their form in raftmq."""
     left_out: Remarks = field(default_factory=Remarks)
     changed: Remarks = field(default_factory=Remarks)
-    """What is imported, but may mean something else here."""
+    """The objects that are imported, but may behave differently in raftmq."""
 
 
 def plan_of(definitions: Definitions, vhost: str) -> Plan:
@@ -97,7 +97,7 @@ class _Planner:
             for policies in (definitions.policies, definitions.operator_policies)
         ]
         self._exchanges = {name: Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
-        """All that may be needed."""
+        """All exchanges that the plan may need."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
         return [thing for thing in things if thing.vhost in (None, self._vhost)]
@@ -195,7 +195,8 @@ class _Planner:
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
             shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
-            if is_policy and (name, value) == ("x-overflow", "reject-publish-dlx"):  # no group setting says this
+            # No queue group setting can express this.
+            if is_policy and (name, value) == ("x-overflow", "reject-publish-dlx"):
                 self._plan.changed.add(
                     what, "imported as reject-publish, so rejected messages are not dead-lettered", shown
                 )
@@ -262,7 +263,7 @@ class _Planner:
             if alternate in planned:
                 exchange = replace(exchange, alternate=alternate)
             elif alternate not in ("", key) and ALTERNATE not in exchange.declared.arguments:
-                # The port would follow an argument later, by the label.
+                # If the alternate were an argument, the AMQP listener would find it in the label later.
                 why = "the alternate exchange is not imported, or would form a cycle"
                 self._leave_out("keys of policies", why, f"{ALTERNATE}={alternate} for {exchange.declared.name}")
             planned[key] = exchange
@@ -272,7 +273,7 @@ class _Planner:
     def _binding(self, bound: ExportedBinding) -> None:
         source, to = own_name(bound.source), own_name(bound.destination)
         if not source:
-            return  # every queue is bound to the exchange without a name
+            return  # every queue is bound to the default exchange
         to_queue = bound.destination_type == "queue"
         if source not in self._exchanges or to not in (self._plan.queues if to_queue else self._exchanges):
             self._leave_out("bindings", LOOSE, str(bound))

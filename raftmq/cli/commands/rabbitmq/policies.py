@@ -18,7 +18,7 @@ EXCHANGE = "exchange"
 LIMITS = ("x-message-ttl", "x-expires", "x-max-length", "x-max-length-bytes", "x-delivery-limit")
 """If several sources set one of these limits, the lowest value applies."""
 OF_QUEUES = (*LIMITS, "x-overflow", "x-dead-letter-exchange", "x-dead-letter-routing-key")
-"""The arguments that a policy can give, which spells them without ``x-``."""
+"""The queue arguments that a policy can set. Policies spell them without ``x-``."""
 ALTERNATE = "alternate-exchange"
 _APPLIES_TO = {
     EXCHANGE: ("all", "exchanges"),
@@ -50,7 +50,7 @@ class Policies:
         self._ranked: list[tuple[re.Pattern[str], Policy]] = []
         for policy in sorted(policies, key=lambda policy: (-policy.priority, policy.name)):
             try:
-                with warnings.catch_warnings(action="error"):  # as for [[:digit:]], which would fit other names
+                with warnings.catch_warnings(action="error"):  # for example, [[:digit:]] would match other names
                     self._ranked.append((re.compile(policy.pattern, re.ASCII), policy))
             except (re.error, Warning, OverflowError, RecursionError, ValueError) as error:
                 unreadable(policy, str(error))
@@ -78,7 +78,7 @@ def with_policy(arguments: Mapping[str, Any], given: Mapping[str, Any], kind: st
     """
     merged = {**given, **arguments}
     for name in given.keys() & arguments.keys():
-        if name in LIMITS:  # below 0: no limit
+        if name in LIMITS:  # a negative value means no limit
             merged[name] = min(given[name], arguments[name], key=lambda limit: (limit < 0, limit))
         elif (name, kind) == ("x-overflow", "quorum"):
             merged[name] = given[name]

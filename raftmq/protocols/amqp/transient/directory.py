@@ -1,7 +1,7 @@
 """The directory of all transient queues in the cluster: their nodes, bindings and consumers. This does no IO.
 
-Each node has its own facts, which only it changes, and copies of the other nodes' facts (see ``gossip``). No consensus
-or storage is needed, because a fact is useless once its node is gone.
+A *fact* is one directory entry. Each node has its own facts, which only it changes, and copies of the other nodes'
+facts (see ``gossip``). No consensus or storage is needed, because a fact is useless once its node is gone.
 """
 
 from __future__ import annotations

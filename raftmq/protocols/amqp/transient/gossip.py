@@ -6,8 +6,9 @@
 A declaration or binding is confirmed to the client when all reachable nodes know it, so that the client's next publish
 is routed by it through any of them. The same holds for changes of the cluster's metadata.
 
-A node with facts sends a heartbeat every `HEARTBEAT_S`, and one without facts sends nothing. A node's facts are
-forgotten when it has been silent for `SILENCE_S` or its connection is lost. It sends them again when it returns.
+A node with directory entries (facts) sends a heartbeat every `HEARTBEAT_S`, and one without facts sends nothing. A
+node's facts are forgotten when it has been silent for `SILENCE_S` or its connection is lost. It sends them again when
+it returns.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
             outcomes.append(messages[-1].result)
         except SqsError as sqs_error:
             if topic_label(topic.label).is_fifo:
-                raise  # those behind it would overtake it
+                raise  # later messages would overtake it
             outcomes.append(SqsError("InvalidParameter", sqs_error.text))
     if sum(message.size for message in messages) > (bytes_max := topic_label(topic.label).bytes_max):
         raise SqsError("BatchRequestTooLong", f"The messages of a batch must not exceed {bytes_max} bytes in total.")
@@ -91,7 +91,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
 async def _topic(session: Session, name: str) -> ExchangeRecord:
     """Authorize the publish, and return the topic.
 
-    If it has no subscriptions, ask the controller for a new one first.
+    If it has no subscriptions, first catch up with the controller, in case one was just added.
     """
     session.authorize(rpc.PUBLISH, exchanges_pb2.PublishRequest(exchange=name))
     topic = await topic_named(session, name, fresh=False)
@@ -157,8 +157,7 @@ def _queue(image: MetadataImage, name: str) -> Queue:
 
 
 def _headers(message: Message) -> Headers:
-    """Convert message attributes to the headers on which exchanges bound to the topic route. There is no routing
-    key."""
+    """Convert message attributes to the headers on which downstream exchanges route. There is no routing key."""
     return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
 
 
@@ -217,14 +216,14 @@ def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Deliv
         url = f"{session.address}/?Action=Unsubscribe&SubscriptionArn={arn}"
         params = {"MessageBody": message.envelope(topic_arn(session.region, topic.name), url)}
     params["MessageGroupId"] = message.group
-    if queue.is_fifo:  # one that was bound by other means may be behind a standard topic
+    if queue.is_fifo:  # another protocol may have bound it to a standard topic
         params |= {
             "MessageGroupId": message.group or "sns",
             "MessageDeduplicationId": message.deduplication_id or message.id,
         }
     copy = sending.outgoing(session, queue, params, ATTRIBUTES_MAX)
     if message.deduplication_id:
-        # A topic keeps nothing, so each queue remembers its ids for it, apart from those of its other senders.
+        # A topic has no storage, so each queue remembers the topic's ids, separately from those of other senders.
         group = message.group if topic_label(topic.label).deduplicates_in_group else ""
         copy.deduplication_id = sha256(f"sns {topic.name} {group} {message.deduplication_id}".encode()).hexdigest()
     return copy

@@ -138,7 +138,7 @@ class Shimmed(Fault[PlanT]):
 
 class Layered(Fault[PlanT]):
     """A fault that is injected inside a node, by a wrapper around its incoming peer messages or its disk writes (see
-    ``wrapped``).
+    ``faulty_node``).
     """
 
     means = "message layer in the nodes"

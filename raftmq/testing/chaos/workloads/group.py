@@ -116,7 +116,7 @@ class _Calls(CoordinatorCalls):
             answer = await super().call(select, request, **options)
             refused = {load.partition_name(error.partition): error.error.reason for error in answer.refused}
             if refused and options["doubt"].is_there:
-                said["error"] = "REFUSED"  # an attempt before it may have counted
+                said["error"] = "REFUSED"  # an earlier attempt may have taken effect
             else:
                 said["refused"] = refused
         return answer
@@ -204,7 +204,7 @@ class _Member:
         try:
             await consumer.commit()
         except (UnknownMember, StaleMember, FencedMember):
-            return  # it will learn the rest by its heartbeat
+            return  # its next heartbeat brings the new assignment
         except RaftmqError as error:
             if not error.retriable:
                 raise

@@ -69,7 +69,7 @@ class ProducerLoop:
         due, at_ms = {}, 0
         if plan.deliver_after_ms:
             due = {"due": recorder.now_us + plan.deliver_after_ms * 1000}
-            at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # rounded up: `due` is not later
+            at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # round up, so that it is not before `due`
         op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=values, **due)
         try:
             if plan.batch == 1:
@@ -224,7 +224,7 @@ class Succession:
             if outcome == "ok":
                 sequence, rejections = sequence + 1, 0
             elif outcome == "info":
-                return  # its sequence number may be used, so this owner cannot continue
+                return  # its sequence number may be spent, so this owner cannot continue
             else:
                 rejections += 1
 

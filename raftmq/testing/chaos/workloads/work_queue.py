@@ -213,7 +213,7 @@ class _Worker:
                 await self._say(message, "extend")
                 await self._say(message, "ack")
             case "longer":
-                # Past the end of the lease that it came in.
+                # Extend the lease, and work past its original end.
                 await self._say(message, "extend", 2 * self.plan.lease_ms)
                 await self.load.pause(1.3 * self.plan.lease_ms / 1000)
                 await self._say(message, "ack")

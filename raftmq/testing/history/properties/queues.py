@@ -255,7 +255,7 @@ def queue_leases(history: History) -> Findings:
 
 
 def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
-    """Check an acknowledgement that was sent after its lease had expired.
+    """Check that no other worker held a message when its late acknowledgement was accepted, or received it later.
 
     It was accepted by `returned`, so a lease that certainly lasts longer was either held at that moment or granted
     afterwards.
@@ -324,7 +324,7 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
             for settlement in queue.settlements
             if settlement.partition == partition and settlement.kind == kind
         ]
-        # Late ones of the same message are all accepted, and counted once.
+        # Late acknowledgements of the same message are all accepted, and counted once.
         is_once = kind == "ack" and queue.late_acks
         sure = len({token[:2] if is_once else token for token, outcome in tokens if outcome == Outcome.OK})
         most = len({token for token, outcome in tokens if outcome != Outcome.FAIL})

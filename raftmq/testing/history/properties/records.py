@@ -154,7 +154,7 @@ def read_whole(history: History) -> Findings:
         if log is not None and log.start < end:
             found.examined += 1
             begin = bisect_left(log.offset, log.start)
-            if partition in history.sparse:  # what was acknowledged is asked for one by one, by `no_lost_write`
+            if partition in history.sparse:  # `no_lost_write` checks each acknowledged record
                 continue
             if log.offset[begin : begin + end - log.start] != array("q", range(log.start, end)):
                 found.add(

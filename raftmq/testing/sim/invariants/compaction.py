@@ -1,6 +1,6 @@
 """Compares what readers receive from a compacted topic with its full log.
 
-``compacting`` checks that all replicas serve the same records in the end (K2).
+``compaction_workload`` checks that all replicas serve the same records in the end (K2).
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class ReceiptedEntry(Invariant):
         if not isinstance(operation, Send) or not operation.is_promised or operation.offset is None:
             return
         history = self._histories.of_partition(operation.partition.topic, operation.partition.number)
-        # What a process commits just before its disk fails is not seen here yet: other replicas will show it.
+        # An entry that a process commits just before its disk fails is observed later, on other replicas.
         if history is not None and 0 < operation.log_index < len(history.chains):
             entry = history.entry(LogIndex(operation.log_index))
             if not entry.base_offset <= operation.offset < entry.next_offset:
@@ -172,7 +172,7 @@ class LogStart(Invariant):
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
-        """Check the log truncations that led to a replica's current start offset. Few simulation steps need this."""
+        """Check the trims that led to a replica's log start offset. Few simulation steps need this."""
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index

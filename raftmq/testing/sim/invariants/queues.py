@@ -107,7 +107,7 @@ class NoVanish(Invariant):
         done = acknowledged(judged.history, named(partition), group)
         for offset in offsets:
             if offset in done or offset in state.open:
-                continue  # what is open is parked, or waits for its time: see ``queue_workers``
+                continue  # an unfinished message is parked or not due yet; see ``queue_workers``
             settings, closed_ms = judged.plan.settings, group.closed_at.get(offset, NEVER)
             has_expired = offset in truth.expires or (
                 offset < state.expired_below and _is_too_old(settings, truth, offset, closed_ms)

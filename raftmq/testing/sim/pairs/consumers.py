@@ -146,7 +146,8 @@ async def work_in_transactions(context: Context, task: Task, group: str) -> None
 async def _complete(
     context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
 ) -> None:
-    """Record in the journal that a transaction acknowledges `message`, and write its result."""
+    """Record that a transaction completes `message`, by an acknowledgement or an offset commit, and write its
+    result."""
     completion = Completion(invoked=context.now(), group=group, message=message, transaction=number)
     context.journal.completions.append(completion)
     await writer.send_result(transaction, number)

@@ -134,7 +134,7 @@ class Writer:
         return has_begun
 
     async def send_result(self, transaction: Transaction, number: int) -> None:
-        """Add a result record to a transaction that acknowledges a message, to reveal later whether it committed."""
+        """Add a result record to a transaction that completes a message, to reveal later whether it committed."""
         write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
         await self.send(transaction, write)
 

@@ -253,7 +253,7 @@ class SimCluster:
             ReplicaId(source.info.node, source.info.store),
             ReplicaId(target.info.node, target.info.store),
         )
-        # A disk that took another one's place gets messages for that one, too, for as long as the configuration has it.
+        # A replacement disk also gets messages for its predecessor, while that is still in the Raft configuration.
         faults = [fault for fault in decoded.faults if not fault.startswith("message to")]
         assert not faults, faults
         return decoded.frame

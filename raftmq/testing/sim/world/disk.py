@@ -53,9 +53,9 @@ class DiskSpeed:
     sync: tuple[int, int] = (300, 3_000)
     read: tuple[int, int] = (50, 1_000)
     hung: bool = False
-    """A sync that begins now does not end until this is False again."""
+    """While this is true, a sync that starts does not finish."""
     full: bool = False
-    """Every write is put off until this is False again; reads go on."""
+    """While this is true, all writes are postponed, but reads continue."""
 
 
 class SimDriver:
@@ -271,6 +271,6 @@ class DurableState:
         self.rows = {row.group: row for row in store.replicas()}
         self.last = {}
         for row in self.rows.values():
-            with suppress(StorageError):  # what lies behind damage is as good as gone
+            with suppress(StorageError):  # entries after a damaged one count as lost
                 for entry in store.scan_headers(row.generation, row.raft_start):
                     self.last[row.generation] = entry.index

@@ -49,7 +49,7 @@ class ObservedCore(NodeCore):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.touched: set[GroupId] = set()
         self.orders: dict[GroupId, Term] = {}
-        """In which term each group's newest snapshot was begun; it may be resumed in later ones."""
+        """The term in which each group's latest snapshot transfer began. It may be resumed in later terms."""
         self.resumed = 0
         """The number of interrupted snapshots that were resumed."""
         self.ordered: Callable[[SnapshotFetch], None] = lambda order: None
