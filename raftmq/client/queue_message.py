@@ -317,7 +317,7 @@ class QueueMessage:
         self._requested, self._settle_error, self._is_in_transaction = None, None, True
 
     def _leave_transaction(self, error: BaseException) -> None:
-        """Handle a transaction that was aborted by `error`. This worker still holds the message."""
+        """Detach the message from a transaction that `error` has aborted. This worker still holds the message."""
         self._is_in_transaction = False
         if not self.is_settled:
             text = f"the transaction was aborted: {type(error).__name__}: {error}"

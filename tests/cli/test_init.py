@@ -107,9 +107,9 @@ async def test_a_script_is_told_what_to_run(raftmq_command: Command, tmp_path: P
 def test_at_a_terminal_it_asks(tmp_path: Path, answer: bytes, code: int) -> None:
     """Only what comes before the nodes start, whose ports others may use."""
     script = (
-        "from pathlib import Path; from raftmq.cli import exits; from raftmq.cli.commands import init\n"
+        "from pathlib import Path; from raftmq.cli import exit_codes; from raftmq.cli.commands import init\n"
         "try: init.offer(Path('cluster.yml'))\n"
-        "except exits.CommandError as rejection: raise SystemExit(rejection.code)\n"
+        "except exit_codes.CommandError as rejection: raise SystemExit(rejection.code)\n"
     )
     terminal, end = pty.openpty()
     try:

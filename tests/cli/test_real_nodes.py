@@ -134,7 +134,7 @@ async def test_a_demo_that_is_kept_can_be_used_and_stopped(
         assert ended.code == 0, ended.out + ended.err
         assert (await raftmq_command("consume", "flights", "--max", "3", *kept)).code == 0
         again = await raftmq_command("demo", "--input", "rows.jsonl")
-        assert (again.code, "still runs in data/demo" in again.err) == (2, True)
+        assert (again.code, "still running in data/demo" in again.err) == (2, True)
     finally:
         down = await raftmq_command("down", *kept)
     assert down.code == 0

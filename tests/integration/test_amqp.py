@@ -181,7 +181,7 @@ async def test_a_message_that_cannot_be_stored_is_not_lost_in_silence(cluster: L
         await client.admin.create_topic("small", partitions=1, max_batch_bytes=2_048)
         rabbit.begin_publish("small", bytes(5_000))
         refused = await rejection(rabbit.delivery())
-        assert (refused.code, "larger than what queue 'small' takes" in refused.text) == (406, True)
+        assert (refused.code, "larger than the limit of queue 'small'" in refused.text) == (406, True)
         rabbit.begin_publish("k", b"", exchange="missing")
         assert (await rejection(rabbit.delivery())).code == 404
 

@@ -72,7 +72,7 @@ async def test_no_protocol_takes_the_name_of_a_transient_queue(c: Clients) -> No
     async with c.cluster.kafka(3) as kafka:
         await kafka.metadata("transient")
     assert await refused(c.sqs.create("transient")) == "InvalidParameterValue"
-    with pytest.raises(InvalidArgument, match="transient queue"):
+    with pytest.raises(InvalidArgument, match="transient AMQP queue"):
         await c.grpc.admin.create_topic("transient")
     assert await c.amqp.drain("transient") == [b"confirmed"]
     await c.amqp.call(Queue.Delete(queue="transient"))

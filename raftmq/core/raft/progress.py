@@ -279,7 +279,7 @@ class Progress:
         self._unanswered = 0
 
     def poke(self) -> None:
-        """Allow one message to be sent to the member immediately, because it does not know who the leader is."""
+        """Let the leader send the member one message without waiting, so that the member learns who leads."""
         self._waiting_since = None
         self._commit_sent = min(self._commit_sent, self.commit_known)
         if self.state is ProgressState.REPLICATE and not self._window:

@@ -128,7 +128,7 @@ def _memberships(message: storage_pb2.ReplicaRow) -> tuple[tuple[LogIndex, Membe
 
 
 def _membership(item: storage_pb2.IndexedMembership) -> Membership:
-    """Decode a configuration. A replica that joined later knows none before the first one in its log."""
+    """Decode a Raft configuration. It is empty for a new replica that has not yet received one."""
     if item.index == 0 and item.membership == peer_pb2.Membership():
         return Membership(frozenset())
     return membership_from_proto(item.membership)

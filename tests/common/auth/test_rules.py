@@ -97,7 +97,7 @@ def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: p
     monkeypatch.setattr(acls, "RULES_MAX", 2)
     image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
     assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
-    with pytest.raises(PreconditionFailed, match="2 rules"):
+    with pytest.raises(PreconditionFailed, match="2 ACL rules"):
         add_rules(image, [Rule("a", TOPIC, "b", WRITE)])
 
 

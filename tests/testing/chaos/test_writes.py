@@ -136,10 +136,10 @@ def test_it_dies_at_the_second_vote_and_at_the_point_that_was_named(
 def test_a_real_process_dies_between_a_vote_and_its_sync(cells: Frames, tmp_path: Path) -> None:
     cells[Order.DIE_BEFORE_SYNC], cells[Order.WRITE] = 1, Write.HARD_STATE
     code = (
-        "from pathlib import Path\nfrom raftmq.testing.chaos import wrapped\n"
+        "from pathlib import Path\nfrom raftmq.testing.chaos import faulty_node\n"
         "from raftmq.testing.chaos.node_faults import SharedCounters\n"
         "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocks import RocksStore\n"
-        f"wrapped.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
+        f"faulty_node.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
         f"store = RocksStore({str(tmp_path / 'data')!r}, node=NODE)\nstore.write([put_row()])\nstore.sync()\n"
         "print('alive', flush=True)\nstore.write([put_row(term=2)])\nprint('too late', flush=True)"
     )

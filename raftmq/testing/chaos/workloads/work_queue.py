@@ -1,4 +1,4 @@
-"""The queue workload.
+"""The queue workload: producers send messages, and workers lease and settle them.
 
 Most workers process their messages normally. Some fail, some sleep past their lease and then acknowledge, and some
 never settle their messages. When the load ends, all of them work normally until only parked messages are left, which
