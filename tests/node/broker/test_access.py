@@ -116,7 +116,7 @@ async def test_a_password_may_change_if_a_function_gets_it(node: Node, monkeypat
 async def test_a_wrong_password_of_a_function_is_told_at_once(node: Node) -> None:
     given = iter(["wrong", None])
     for told in (Unauthenticated, InvalidArgument):
-        with pytest.raises(told, match=r"wrong|returns NoneType"):
+        with pytest.raises(told, match=r"wrong|returned NoneType"):
             async with client(node, user="billing", password=lambda: next(given)):
                 pass
     assert next(given, "asked once each") == "asked once each"

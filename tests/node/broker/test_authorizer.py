@@ -258,7 +258,7 @@ async def test_a_call_that_waits_ends_when_its_right_is_taken_away(guarded: Node
     allow(guarded, Rule("billing", TOPIC, "*"))
     error = await waiting
     assert isinstance(error, PermissionDenied)
-    assert "billing has lost the right" in error.message
+    assert "billing no longer has permission" in error.message
     assert not others.done()
     others.cancel()
     await asyncio.wait({others})
