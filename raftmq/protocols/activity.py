@@ -27,6 +27,10 @@ class TransportActivity(ClientActivity):
         peer = origin(f"ipv4:{host}:{port}")
         super().__init__(protocol, address_of(peer), port_of(peer), disconnect)
         self._identity = identity
+        self._transport = transport
 
     def identity(self) -> tuple[str, str]:
         return super().identity() if self._identity is None else self._identity()
+
+    def is_closing(self) -> bool:
+        return self._transport.is_closing()

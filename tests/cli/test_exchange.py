@@ -51,7 +51,9 @@ async def test_declared_bound_traced_published_to_and_deleted(client_command: Co
 async def test_another_exchange_under_the_name_is_refused_with_what_helps(client_command: Command) -> None:
     await client_command("exchange", "declare", "events", "--kind", "topic")
     refused = await client_command("exchange", "declare", "events", "--kind", "fanout")
-    assert (refused.code, "ALREADY_EXISTS: exchange events already exists" in refused.err) == (REFUSED, True), refused.err
+    assert (refused.code, "ALREADY_EXISTS: exchange events already exists" in refused.err) == (REFUSED, True), (
+        refused.err
+    )
     assert "'raftmq exchange list' to see it" in refused.err
     assert "raftmq topic" not in refused.err
 

@@ -267,7 +267,9 @@ async def test_dead_letters_that_wait_for_their_exchange_are_explained(cluster: 
         await client.declare("jobs", x_dead_letter_exchange="missing")
         await client.publish("jobs", b"rejected")
         client.send(Basic.Reject((await client.get("jobs", no_ack=False)).tag, requeue=False))
-    assert "exchange missing has not yet accepted 1 dead letter" in (await command("explain", "queue", "jobs", "amqp")).out
+    assert (
+        "exchange missing has not yet accepted 1 dead letter" in (await command("explain", "queue", "jobs", "amqp")).out
+    )
 
 
 async def test_queues_come_back_whole_from_a_backup(cluster: LocalCluster, command: Command, tmp_path: Path) -> None:

@@ -197,6 +197,7 @@ async def test_many_polls_wait_and_those_whose_clients_left_take_nothing(
         await comes_to(metric, cluster, node, "polls", value=150)
         for leaving in polls[5:]:
             leaving.cancel()
+        await asyncio.wait(polls[5:])  # a message that is sent to a connection that is still open stays in flight
         await sqs.send(queue, *"0123456789")
         got = [message for answer in await asyncio.gather(*polls[:5]) for message in answer]
     await comes_to(sqs.counts, queue, value=(5, 5, 0))

@@ -15,7 +15,8 @@ from raftmq.errors import RaftmqError, Unimplemented
 
 @client_command
 async def apply(
-    target: Target, plan: Annotated[str, typer.Argument(metavar="PLAN", help="Id of the plan to apply, as printed by --dry-run.")]
+    target: Target,
+    plan: Annotated[str, typer.Argument(metavar="PLAN", help="Id of the plan to apply, as printed by --dry-run.")],
 ) -> None:
     """Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date."""
     async with target.client() as client:

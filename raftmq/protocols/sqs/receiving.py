@@ -61,10 +61,12 @@ async def receive_message(session: Session, params: Json) -> Json:
     else:
         named = sha256(f"{session.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
         request.partition, request.attempt_id, request.reuse_attempt_id = 0, named.hex(), bool(attempt)
-    messages = (
-        await _poll(session, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)
-    ).messages
-    if not messages:
+    received = await _poll(session, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)
+    if not (messages := received.messages):
+        return {}
+    # The client's disconnect can arrive together with the messages, before aiohttp has cancelled this handler.
+    if not attempt and session.activity is not None and session.activity.is_closing():
+        release_unused(session.context.calls, request, received)
         return {}
     if not visibility_s:
         with suppress(RaftmqError):  # on failure, they reappear when the shortest lease expires

@@ -83,6 +83,10 @@ class ClientActivity:
         self._extended_s = 0.0
         """When a lease was last extended. That keeps all workers of the connection from being forgotten."""
 
+    def is_closing(self) -> bool:
+        """Return whether the connection is known to be closed, so that a response would not reach the client."""
+        return False
+
     def identity(self) -> tuple[str, str]:
         """Return the user and the client's name."""
         return self.user, self.client_name
