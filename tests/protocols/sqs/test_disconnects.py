@@ -19,12 +19,12 @@ def test_messages_that_arrive_together_with_the_disconnect_are_released(monkeypa
         return received
 
     async def scenario() -> None:
-        async with cluster.sqs(2) as sqs:
+        async with cluster.sqs(1) as sqs, cluster.sqs(2) as leaving:
             queue = await sqs.create("orders", VisibilityTimeout=3_600)
             await sqs.send(queue, "order")
             monkeypatch.setattr(receiving, "_poll", poll_then_disconnect)
             with pytest.raises(ConnectionResetError):
-                await sqs.receive(queue, wait=1)
+                await leaving.receive(queue, wait=1)
             await asyncio.sleep(5)  # virtual time
             assert await sqs.counts(queue) == (1, 0, 0)
 
