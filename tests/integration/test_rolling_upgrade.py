@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
@@ -78,6 +79,8 @@ async def read(client: raftmq.Client, topic: str) -> list[raftmq.ConsumedRecord]
 
 async def test_an_upgrade_and_a_downgrade_lose_nothing(tmp_path, released_python, request):
     cluster = LocalCluster(configuration(tmp_path / "cluster"), python=released_python)
+    # The last release rejects keys that were added since, so the file names only those that differ from the default.
+    cluster.config_file.write_text(yaml.safe_dump(cluster.config.model_dump(exclude_defaults=True)))
     request.addfinalizer(lambda: show_logs(cluster))
     async with started(cluster), raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as tasks:
         await client.admin.create_topic(
