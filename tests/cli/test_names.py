@@ -9,6 +9,7 @@ import pytest
 
 from raftmq import connect
 from raftmq.cli.exit_codes import ExitCode, explain_unknown_name
+from raftmq.client.retry import RetryPolicy
 from raftmq.errors import NoLeader, Unavailable
 
 
@@ -32,7 +33,10 @@ async def test_a_name_that_cannot_be_resolved_is_told(monkeypatch: pytest.Monkey
 
 
 async def test_an_unreachable_node_is_named_by_its_host(closed_address: str) -> None:
+    def give_up(error: Exception, _waited_ms: int) -> None:
+        raise error
+
     with pytest.raises(Unavailable) as refused:
-        async with connect(closed_address.replace("127.0.0.1", "localhost"), connect_timeout_ms=1_000):
+        async with connect(closed_address.replace("127.0.0.1", "localhost"), retry=RetryPolicy(on_wait=give_up)):
             pass
     assert refused.value.metadata["host"] == "localhost"
