@@ -475,9 +475,11 @@ class Experiment(Model):
         ]
         if not self.workloads and self.application is None:
             problems.append("workloads: an experiment needs at least one workload or an 'application'")
-        door = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
-        if door and self.cluster.partitions != 1:
-            problems.append(f"cluster.partitions: must be 1 for the workload {door}, which uses the topic as its queue")
+        workload = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
+        if workload and self.cluster.partitions != 1:
+            problems.append(
+                f"cluster.partitions: must be 1 for the workload {workload}, which uses the topic as its queue"
+            )
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:
