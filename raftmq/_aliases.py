@@ -13,17 +13,17 @@ from types import ModuleType
 
 _MOVED_INTO = {
     "raftmq.common": "frozen ids protobuf schema tls",
-    "raftmq.core": "consumer_groups exchanges machines metadata partition raft records transactions",
+    "raftmq.core": "consumer_groups exchanges metadata partition raft records transactions",
     "raftmq.node": "assembly backup broker controller coordinator replica storage",
     "raftmq.protocols": "amqp kafka sqs",
     "raftmq.server": "console observe",
     "raftmq.testing": "chaos",
 }
 _MOVED_INTO_CLIENT = {
-    "_consume": "commits consumed fetcher membership",
-    "_net": "connection convert event_loop functions link login router",
-    "_produce": "accumulator deliveries produce_stream records sender transaction_user",
-    "_queue": "demand handling key_runs leases settling",
+    "_consume": "commits fetcher membership",
+    "_net": "connection convert event_loop login router",
+    "_produce": "accumulator produce_stream records sender",
+    "_queue": "leases settling",
 }
 ALIASES = {
     **{f"raftmq.{name}": f"{package}.{name}" for package, names in _MOVED_INTO.items() for name in names.split()},
@@ -33,11 +33,20 @@ ALIASES = {
         for name in names.split()
     },
     "raftmq.access": "raftmq.common.auth",
-    "raftmq.client.blocking_parts": "raftmq.client._blocking.parts",
-    "raftmq.client.blocking_table": "raftmq.client._blocking.table",
+    "raftmq.client.blocking_parts": "raftmq.client._blocking.admin_wrappers",
+    "raftmq.client.blocking_table": "raftmq.client._blocking.key_value_table",
     "raftmq.client.blocking_transactions": "raftmq.client._blocking.transactions",
+    "raftmq.client.consumed": "raftmq.client._consume.transaction_offsets",
+    "raftmq.client.deliveries": "raftmq.client._produce.delivery_callbacks",
+    "raftmq.client.demand": "raftmq.client._queue.prefetch",
+    "raftmq.client.functions": "raftmq.client._net.callbacks",
+    "raftmq.client.handling": "raftmq.client._queue.handler_loop",
+    "raftmq.client.key_runs": "raftmq.client._queue.key_ordering",
+    "raftmq.client.link": "raftmq.client._net.connection_monitor",
     "raftmq.client.receiving": "raftmq.client.queue",
     "raftmq.client.receiving_once": "raftmq.client.queue_admin",
+    "raftmq.client.transaction_user": "raftmq.client._produce.transaction_manager",
+    "raftmq.machines": "raftmq.core.state_machine_factory",
     "raftmq.measure": "raftmq.common.histogram",
     "raftmq.pace": "raftmq.common.timers",
     "raftmq.ports": "raftmq.node.interfaces",

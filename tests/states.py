@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
-from raftmq.core.machines import LogMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
@@ -23,6 +22,7 @@ from raftmq.core.partition.queues.leases import Leases
 from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.records import Column, HeldRecords, Parked, ProcessedKeys, Records
+from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.node.interfaces import StateKind
 

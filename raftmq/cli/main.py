@@ -80,8 +80,8 @@ _MODULES = {
     "demo": "demo.command",
     "bench": "bench.command",
     "rabbitmq": "rabbitmq.command",
-    "version": "about",
-    "help": "about",
+    "version": "version_and_help",
+    "help": "version_and_help",
 }
 """The modules of ``raftmq.cli.commands`` that are not named after their subcommand."""
 

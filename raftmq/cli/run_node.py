@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftmq.config.address import Address
-from raftmq.config.source import (
+from raftmq.config.locations import (
     BOOTSTRAP_VARIABLE,
     CONFIG_VARIABLE,
     DEFAULT_CONFIG,

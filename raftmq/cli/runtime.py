@@ -26,7 +26,7 @@ from raftmq.cli import exit_codes, output
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_name
 from raftmq.common.tls.diagnosis import speaks_tls
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
-from raftmq.config.source import DEFAULT_CONFIG as DEFAULT_CONFIG
+from raftmq.config.locations import DEFAULT_CONFIG as DEFAULT_CONFIG
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
 
 if TYPE_CHECKING:

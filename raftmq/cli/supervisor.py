@@ -36,7 +36,7 @@ from raftmq.common.ids import NodeId
 from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security, read_files
 from raftmq.common.tls.pem import CertificateError
 from raftmq.config import ClusterConfig, NodeConfig, dump
-from raftmq.config.source import environment_without_overrides
+from raftmq.config.locations import environment_without_overrides
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.v1 import access_pb2_grpc, broker_pb2, broker_pb2_grpc
 

@@ -36,17 +36,17 @@ from typing import (
     overload,
 )
 
-from raftmq.client._blocking.parts import BlockingMessage, Facade, WaitingParts, named, waited
-from raftmq.client._blocking.parts import Inner as Inner  # kept for compatibility
-from raftmq.client._blocking.table import BlockingTable, WithTables
+from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, WaitingParts, named, waited
+from raftmq.client._blocking.admin_wrappers import Inner as Inner  # kept for compatibility
+from raftmq.client._blocking.key_value_table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
 from raftmq.client._consume.commits import RebalanceCallback
 from raftmq.client._consume.membership import Partition
+from raftmq.client._net.callbacks import is_async
 from raftmq.client._net.convert import in_range
 from raftmq.client._net.event_loop import LoopThread, Waited, refuse_after_fork
-from raftmq.client._net.functions import is_async
-from raftmq.client._produce.deliveries import Deliveries
-from raftmq.client._produce.deliveries import DeliveryCallback as DeliveryCallback
+from raftmq.client._produce.delivery_callbacks import Deliveries
+from raftmq.client._produce.delivery_callbacks import DeliveryCallback as DeliveryCallback
 from raftmq.client.client import Client
 from raftmq.client.client import connect as connect_async
 from raftmq.client.consumer import Consumer, Start, Until

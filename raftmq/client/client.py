@@ -11,15 +11,20 @@ from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._instrumentation import traced
+from raftmq.client._net.callbacks import is_async
 from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
 from raftmq.client._net.convert import in_range
-from raftmq.client._net.functions import is_async
 from raftmq.client._net.login import Secret, session_of
 from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client._produce.accumulator import ProducerSettings
 from raftmq.client._produce.records import check_acks
-from raftmq.client._produce.transaction_user import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, TransactionSettings, TransactionUser
-from raftmq.client._queue.key_runs import KEY_RUN_MAX
+from raftmq.client._produce.transaction_manager import (
+    TIMEOUT_MS_MAX,
+    TIMEOUT_MS_MIN,
+    TransactionManager,
+    TransactionSettings,
+)
+from raftmq.client._queue.key_ordering import KEY_RUN_MAX
 from raftmq.client.access_rules import Users
 from raftmq.client.admin import Admin
 from raftmq.client.cluster import Backups, Cluster
@@ -117,7 +122,7 @@ class Client(PublishingClient):
         self._pool = pool or ConnectionPool(address_map)
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
         super().__init__(Router(self._metadata, self._policy))
-        self._transaction_users: dict[str, TransactionUser] = {}
+        self._transaction_managers: dict[str, TransactionManager] = {}
         """The state of each transactional id that this client has used."""
         self.admin = Admin(self._router)
         """Manages topics, quotas and ACLs."""
@@ -418,9 +423,9 @@ class Client(PublishingClient):
         if consumer is not None and not isinstance(consumer, GroupConsumer):
             raise InvalidArgument(f"consumer must be a GroupConsumer, not {consumer!r}", field="consumer")
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
-        user = self._transaction_users.get(id)
+        user = self._transaction_managers.get(id)
         if user is None:
-            user = self._transaction_users[id] = TransactionUser(id, self._router)
+            user = self._transaction_managers[id] = TransactionManager(id, self._router)
         return Transaction(user, TransactionSettings(timeout_ms, to_compression(compression)), consumer)
 
     async def __aenter__(self) -> Self:
@@ -441,7 +446,7 @@ class Client(PublishingClient):
 
     async def close(self) -> None:
         """Close all connections. Close producers and consumers first, or their requests in flight will fail."""
-        for user in self._transaction_users.values():
+        for user in self._transaction_managers.values():
             await user.close()
         await self._pool.close()
         await self._metadata.close()

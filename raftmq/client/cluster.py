@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client._net import convert
+from raftmq.client._net.callbacks import call
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.convert import checked
-from raftmq.client._net.functions import call
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache
 from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.client.types import (

@@ -35,9 +35,9 @@ from raftmq.client._consume.commits import (
     starting_offsets,
     topic_ids_of,
 )
-from raftmq.client._consume.consumed import TransactionReads
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher, stop
 from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership, Partition
+from raftmq.client._consume.transaction_offsets import TransactionReads
 from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
 from raftmq.client._net.router import Router
 from raftmq.client.tracing import processing

@@ -17,10 +17,10 @@ from raftmq.client._net.connection import Load
 from raftmq.client._net.convert import in_range, partitions_of
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.router import Router
-from raftmq.client._queue.demand import Demand
-from raftmq.client._queue.handling import AsyncHandle, MessageHandler
-from raftmq.client._queue.key_runs import KeyRun, first_of_keys
+from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler
+from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
 from raftmq.client._queue.leases import Delivery, Lease, Leases
+from raftmq.client._queue.prefetch import Demand
 from raftmq.client._queue.settling import AckReceipt as AckReceipt
 from raftmq.client._queue.settling import SettleCallback, Settler
 from raftmq.client.queue_message import QueueMessage as QueueMessage

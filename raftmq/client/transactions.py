@@ -20,8 +20,8 @@ from typing import Any, Self
 from raftmq.client._consume.commits import CommitMetadata, commit_outside, expect_offsets_of, offsets_of, raise_first
 from raftmq.client._consume.membership import Partition
 from raftmq.client._net.event_loop import LoopAffinity
+from raftmq.client._produce.transaction_manager import TransactionManager, TransactionSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
-from raftmq.client._produce.transaction_user import TransactionSettings, TransactionUser
 from raftmq.client._queue.settling import Settler
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage, after_earlier_ones
@@ -45,7 +45,7 @@ class Transaction:
     consumer automatically resumes from the committed offsets.
     """
 
-    def __init__(self, user: TransactionUser, settings: TransactionSettings, consumer: GroupConsumer | None) -> None:
+    def __init__(self, user: TransactionManager, settings: TransactionSettings, consumer: GroupConsumer | None) -> None:
         self.id = user.name
         self._user = user
         self._settings = settings

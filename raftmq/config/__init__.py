@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftmq.config.address import Address, is_wildcard
-from raftmq.config.source import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, ConfigError
+from raftmq.config.locations import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, ConfigError
 
 if TYPE_CHECKING:
     from raftmq.config.models import (

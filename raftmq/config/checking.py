@@ -10,10 +10,10 @@ from pathlib import Path
 import yaml
 
 from raftmq.common.frozen import frozen
+from raftmq.config.locations import ConfigError
 from raftmq.config.models import ClusterConfig
 from raftmq.config.reading import MERGE, compose, load, read
 from raftmq.config.risky_settings import pitfalls
-from raftmq.config.source import ConfigError
 
 
 class Severity(Enum):

@@ -34,7 +34,7 @@ from raftmq.config.address import Address, is_loopback
 from raftmq.config.fields import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
 from raftmq.config.fields import Model as Model
 from raftmq.config.listeners import ADVERTISED_PORTS, ListenerEntry, ListenerName
-from raftmq.config.source import ConfigError
+from raftmq.config.locations import ConfigError
 from raftmq.core.raft.membership import majority
 
 CONTROLLER_VOTERS_MAX = 5

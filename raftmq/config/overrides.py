@@ -18,9 +18,9 @@ from difflib import get_close_matches
 from typing import Any, get_origin
 
 from raftmq.common.frozen import frozen
-from raftmq.config.keys import is_text, item_type, keys_of
+from raftmq.config.key_tree import is_text, item_type, keys_of
+from raftmq.config.locations import OVERRIDE_PREFIX, ConfigError
 from raftmq.config.models import ClusterConfig
-from raftmq.config.source import OVERRIDE_PREFIX, ConfigError
 
 NODES = "nodes"
 Key = tuple[str | int, ...]

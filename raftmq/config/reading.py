@@ -12,10 +12,10 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from raftmq.config.keys import keys_of, section_at, suggestion
+from raftmq.config.key_tree import keys_of, section_at, suggestion
+from raftmq.config.locations import DEFAULT_CONFIG, ConfigError
 from raftmq.config.models import ClusterConfig
 from raftmq.config.overrides import NODES, Override, apply_overrides, read_overrides, source_of
-from raftmq.config.source import DEFAULT_CONFIG, ConfigError
 
 NODE_DEFAULTS = {"client_port": 9401, "peer_port": 9501, "http_port": 9601, "data": "data"}
 """The values of a node's required keys if there is no file."""

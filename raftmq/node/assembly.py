@@ -57,7 +57,7 @@ from raftmq.node.broker import CallDispatcher, Forwarder, RoutingCounts, ServerF
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus, restraints
 from raftmq.node.broker.group_admin import LagWatch
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.activity import Activity, Usage
+from raftmq.node.broker.monitoring.rate_sampler import Activity, Usage
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authentication_policy import Admission

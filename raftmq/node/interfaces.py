@@ -16,8 +16,8 @@ from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, 
 from raftmq.core.raft.messages import Message
 from raftmq.core.raft.types import HardState, Membership, SnapshotMeta
 from raftmq.core.records.entry import CHAIN_START, LogEntry
-from raftmq.core.records.state import StateKind as StateKind
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import StateKind as StateKind
+from raftmq.core.records.state_machine import TopicKind
 
 
 class StorageError(Exception):
@@ -271,8 +271,8 @@ class Store(Protocol):
         """Make every write before this call durable. Releases the GIL. Raises StorageError."""
 
     def settle(self) -> None:
-        """Sync the tail marker, the file that records how far the last ``sync`` got. The next ``sync`` does this too,
-        so callers use this method only after about 50 ms without writes. The same threading rules apply as for
+        """Sync the sync checkpoint, the file that records how far the last ``sync`` got. The next ``sync`` does this
+        too, so callers use this method only after about 50 ms without writes. The same threading rules apply as for
         ``sync``. Raises StorageError."""
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:

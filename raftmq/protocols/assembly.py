@@ -14,7 +14,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.node.assembly import NodeCore
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.net.profile import current_listener
+from raftmq.node.net.listener_profile import current_listener
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp.front_end import AmqpFrontEnd

@@ -21,7 +21,7 @@ from raftmq.common.tls.node import ListenerSecurity
 from raftmq.node.broker.security.identity import address_of
 from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.listener import MakeContext
-from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile, current_listener
+from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
 from raftmq.node.net.tls_sniffing import PlainTextClients, origin
 from raftmq.protocols.log_limiter import LogLimiter

@@ -13,7 +13,7 @@ from raftmq.common.tls.server import ServerTls
 from raftmq.config import NodeConfig
 from raftmq.config.address import is_loopback
 from raftmq.config.listeners import ListenerEntry
-from raftmq.node.net.profile import ListenerProfile
+from raftmq.node.net.listener_profile import ListenerProfile
 
 _log = structlog.get_logger(__name__)
 

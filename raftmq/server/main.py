@@ -38,7 +38,7 @@ from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.assembly import NodeCore, ProcessProbes
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
-from raftmq.node.broker.monitoring.activity import Usage
+from raftmq.node.broker.monitoring.rate_sampler import Usage
 from raftmq.node.broker.security.identity import Identification
 from raftmq.node.controller.cluster_bootstrap import Formation, empty_answer, join, known_formation
 from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
@@ -55,7 +55,7 @@ from raftmq.node.net.grpc_poller import keep_polling
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.replica.driver import Driver, SystemClock
-from raftmq.node.replica.idle_memory import IdleMemory, trim_allocator, use_one_arena
+from raftmq.node.replica.idle_cache_release import IdleMemory, trim_allocator, use_one_arena
 from raftmq.node.replica.resource_limits import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.resource_exhaustion import is_shortage
@@ -69,9 +69,9 @@ from raftmq.node.transport.transport import GrpcTransport
 from raftmq.protocols.assembly import FrontEnds
 from raftmq.protocols.listener import Listener
 from raftmq.server.listeners import ClientListener, client_listeners
+from raftmq.server.observe.http_listener import HttpPort
 from raftmq.server.observe.logs import LogSink, logging_to
-from raftmq.server.observe.node_parts import NodeParts
-from raftmq.server.observe.port import HttpPort
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.version import __version__
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftmq.cli.commands.bench import failover, idle, restart, soak
-from raftmq.cli.commands.bench.calls import CallsBenchmark
+from raftmq.cli.commands.bench import failover, idle_partitions, restart, soak
 from raftmq.cli.commands.bench.cluster import bench_cluster
 from raftmq.cli.commands.bench.failover import Victim
-from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.load_generators import Setting
 from raftmq.cli.commands.bench.queue import QueueBenchmark
+from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
 from tests.cli.conftest import Command
@@ -88,7 +88,7 @@ async def test_what_kills_nodes_on_nodes_of_its_own(tmp_path: Path) -> None:
         # Who was just killed and came back may be elected again, or be given back what it led.
         assert [check for check in soaked.checks if not check.passed and "election" not in check.name] == []
         assert [figure.unit for figure in soaked.figures] == ["records/s", "MB/s", "", "MB", "MB/min"]
-        alone = await idle.measure(stage, FLOORS, 5, 0.5)
+        alone = await idle_partitions.measure(stage, FLOORS, 5, 0.5)
         assert len(alone.usage) == 3
         assert len(stage.processes) == 2
     assert os.listdir(tmp_path) == []

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.commands.bench import consume, end_to_end, failover, idle, latency, produce, restart, soak
+from raftmq.cli.commands.bench import consume, end_to_end, failover, idle_partitions, latency, produce, restart, soak
 from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, configuration, counted
 from raftmq.cli.commands.bench.failover import Kill, Victim
 from raftmq.cli.commands.bench.latency import SequentialLoad
-from raftmq.cli.commands.bench.loads import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
+from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainProgram
 from raftmq.cli.commands.bench.workers import Signals, Worker, run_all, working
@@ -231,7 +231,7 @@ async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(
     with pytest.raises(CommandError, match="a cluster that it starts itself"):
         await restart.measure(stage, FLOORS, 1, size=1000, partitions=1)
     with pytest.raises(CommandError, match="must run on this machine"):
-        await idle.measure(stage, FLOORS, 10, 1)
+        await idle_partitions.measure(stage, FLOORS, 10, 1)
     assert cluster.topics == {}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftmq.common.ids import NodeId
-from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restoring import plan_restore, restore_node
 from tests.cli.conftest import Command
 from tests.node.backup.cluster import RESTORE_ID, Lacking, back_up, config, created, running
@@ -28,7 +28,7 @@ async def test_a_damaged_disk(raftmq_command: Command, tmp_path: Path) -> None:
     (tmp_path / "data" / "marker").write_bytes(b"scratched")
     told = await raftmq_command("verify", "data")
     assert told.code == 1
-    assert "error marker: the tail marker is damaged" in told.out
+    assert "error marker: the sync checkpoint is damaged" in told.out
     assert "damaged: 1 error found" in told.out
     document = (await raftmq_command("verify", "data", "--json")).document
     assert (document["verdict"], document["findings"][0]["place"]) == ("damaged", "marker")
@@ -37,7 +37,7 @@ async def test_a_damaged_disk(raftmq_command: Command, tmp_path: Path) -> None:
 async def test_what_cannot_be_checked_gets_words(raftmq_command: Command, tmp_path: Path) -> None:
     for argument, words in (
         ("nothing", "there is no directory nothing"),
-        (".", "neither a tail marker nor a database"),
+        (".", "neither a sync checkpoint nor a database"),
     ):
         told = await raftmq_command("verify", argument)
         assert told.code == 2

@@ -12,7 +12,7 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import blocking
-from raftmq.client._blocking import parts
+from raftmq.client._blocking import admin_wrappers
 from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
 from tests.client.fake_broker import FakeCluster, Fault
@@ -257,7 +257,7 @@ def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
     inner = type(getattr(raftmq.connect("127.0.0.1:1"), part))
-    waiting = getattr(parts, f"Blocking{inner.__name__}")
+    waiting = getattr(admin_wrappers, f"Blocking{inner.__name__}")
     methods = {name for name in dir(inner) if name[0] != "_" and inspect.iscoroutinefunction(getattr(inner, name))}
     assert {name for name in vars(waiting) if name[0] != "_"} - {"version"} == methods
     for name in methods:
@@ -266,7 +266,7 @@ def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
 
 def test_every_part_of_a_message_is_known_to_type_checkers() -> None:
     known = {name for name in dir(raftmq.QueueMessage) if name[0] != "_"} - {"delivery", "settled"}
-    message = parts.BlockingMessage
+    message = admin_wrappers.BlockingMessage
     assert known <= {*message.__annotations__, *vars(message)}
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client._blocking.parts import BlockingMessage
+from raftmq.client._blocking.admin_wrappers import BlockingMessage
 from raftmq.client._consume.membership import Partition
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer, _aside

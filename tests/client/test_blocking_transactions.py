@@ -8,7 +8,7 @@ import pytest
 
 from raftmq import errors
 from raftmq.client._blocking import transactions
-from raftmq.client._blocking.parts import BlockingMessage
+from raftmq.client._blocking.admin_wrappers import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_group import Told, consumer

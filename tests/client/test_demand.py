@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.client._queue.demand import IDLE_S, PREFETCH_MAX, Demand
+from raftmq.client._queue.prefetch import IDLE_S, PREFETCH_MAX, Demand
 
 
 def worked(work_s: float, messages: int = 50) -> Demand:

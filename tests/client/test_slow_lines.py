@@ -15,9 +15,9 @@ from raftmq import errors
 from raftmq.client import Client
 from raftmq.client._consume import fetcher
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher
-from raftmq.client._net import connection, link
+from raftmq.client._net import connection, connection_monitor
 from raftmq.client._net.connection import Address, Load, NodeChannel
-from raftmq.client._net.link import MOST_MS, SMALL_BYTES, ThroughputEstimator
+from raftmq.client._net.connection_monitor import MOST_MS, SMALL_BYTES, ThroughputEstimator
 from raftmq.client._net.router import Router
 from raftmq.client.types import Isolation
 from raftmq.common import grpc_status
@@ -44,7 +44,7 @@ async def relay(cluster: FakeCluster) -> AsyncIterator[Relay]:
 @pytest.fixture
 async def channel(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeChannel]:
     """It asks whether a node is running after a second without an answer."""
-    monkeypatch.setattr(link, "QUIET_S", 1.0)
+    monkeypatch.setattr(connection_monitor, "QUIET_S", 1.0)
     channel = NodeChannel(Address("127.0.0.1", relay.port))
     yield channel
     await channel.close()
@@ -57,7 +57,7 @@ async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)
-    monkeypatch.setattr(link, "PROBE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(connection_monitor, "PROBE_TIMEOUT_S", 0.05)
     relay.backward.clear()
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0)
     polls = [

@@ -194,7 +194,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
     cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be committed: the next transaction finds out, and goes on."""
-    monkeypatch.setattr("raftmq.client._produce.transaction_user.WITHIN_MS_MIN", 1)
+    monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -266,7 +266,7 @@ async def test_a_forgotten_id_is_initialized_again(
         async with client.transaction("billing") as transaction:
             await transaction.send("bills", value)
         cluster.transactions.users.clear()
-        monkeypatch.setattr("raftmq.client._produce.transaction_user.IDLE_S", -1)
+        monkeypatch.setattr("raftmq.client._produce.transaction_manager.IDLE_S", -1)
     assert cluster.transactions.values(bills) == [b"a", b"b"]
 
 

@@ -31,7 +31,7 @@ from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
 from raftmq.core.records.entry import CorruptEntry, decode
 from raftmq.core.records.membership import decode_membership, encode_membership
-from raftmq.core.records.state import CorruptState, PoisonEntry
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import Formation
@@ -47,7 +47,7 @@ from raftmq.node.interfaces import (
     StorageError,
 )
 from raftmq.node.storage.keys import key_group, pair_key, pair_number, state_key, state_suffix, value_number
-from raftmq.node.storage.rows import (
+from raftmq.node.storage.row_codec import (
     DiskIdentity,
     decode_identity,
     decode_offset,
@@ -56,7 +56,7 @@ from raftmq.node.storage.rows import (
     encode_offset,
     encode_replica,
 )
-from raftmq.node.storage.tail_marker import MarkerLost, MarkerRecord, decode_mark, encode_mark
+from raftmq.node.storage.sync_checkpoint import MarkerLost, MarkerRecord, decode_mark, encode_mark
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 from raftmq.v1 import types_pb2

@@ -49,7 +49,7 @@ from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
 from raftmq.server.console.pages import Console
 from raftmq.server.observe.endpoints import Pages
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import Closed, dialled

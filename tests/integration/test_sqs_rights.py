@@ -14,7 +14,7 @@ from raftmq.client import AccessRule
 from raftmq.common.tls.authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
-from raftmq.protocols.sqs.label import label_of
+from raftmq.protocols.sqs.stored_attributes import label_of
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
 from tests.protocols.sqs.speaker import Speaker, arn, redrive, refused, speaking

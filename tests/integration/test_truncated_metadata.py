@@ -14,7 +14,7 @@ from raftmq.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX
 from raftmq.errors import PreconditionFailed
-from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.controller.metadata_log_truncation import LOG_BYTES_MAX
 from tests.integration.clusters import configuration, end
 from tests.support.integration.backups import command

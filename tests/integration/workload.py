@@ -13,9 +13,9 @@ from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.history.history import FinalLog, History
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.order import producer_order
 from raftmq.testing.history.properties.records import no_duplicate, no_lost_write
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 TOPIC = "orders"
 KEYS = 31

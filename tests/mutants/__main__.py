@@ -7,7 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-from raftmq.testing.sim.batch import source_hash
+from raftmq.testing.sim.seed_runner import source_hash
 from tests.mutants.gate import ROOT, Found, Results, run_gate
 from tests.mutants.report import table
 from tests.mutants.table import Mutant, all_mutants

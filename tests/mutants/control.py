@@ -11,7 +11,7 @@ from raftmq.core.raft.types import Role
 from raftmq.node.controller import reconciler
 from raftmq.node.controller.control_loop import Sessions
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.decisions import Decisions
+from raftmq.node.controller.proposal_batching import Decisions
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.replica.liveness.leadership import LeaderTable
 from raftmq.node.replica.local_partitions import LocalPartitions

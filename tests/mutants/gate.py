@@ -24,7 +24,7 @@ from types import FrameType
 
 import pytest
 
-from raftmq.testing.sim.batch import source_hash
+from raftmq.testing.sim.seed_runner import source_hash
 from raftmq.testing.sim.simulation import run_seed
 from tests.mutants.table import Mutant, all_mutants
 

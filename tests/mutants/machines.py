@@ -13,7 +13,7 @@ from raftmq.core.partition import commands, producers
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable, NamedBatch
 from raftmq.core.partition.producers import APPEND, Duplicate, LogPosition, ProducerOverlay, ProducerTable, SentBatch
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import FencedProducer, OutOfOrderSequence, RaftmqError
 from tests.mutants.table import Patch, instead, mutant
 

@@ -9,7 +9,7 @@ from typing import Any
 from raftmq.common.ids import LogIndex
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.records import entry
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.node.interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
 from raftmq.node.replica.driver import Driver
 from raftmq.node.replica.leader.append import Acks
@@ -19,8 +19,8 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.replication import ReadBack
 from raftmq.node.replica.rounds import RoundOutput
-from raftmq.node.storage.memory import MemoryStore
-from raftmq.node.storage.tail_marker import Marker
+from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.node.storage.sync_checkpoint import Marker
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "pump and disk"
@@ -96,7 +96,7 @@ def no_sync(patch: Patch) -> None:
 
 @mutant(AREA, MEMORY_STORE, "test_a_loss_inside_the_last_round_is_not_noticed_until_the_marker_is_settled")
 def marker_before_the_sync(patch: Patch) -> None:
-    """The tail marker promises what is not synced yet."""
+    """The sync checkpoint promises what is not synced yet."""
 
     @instead(patch, MemoryStore, "sync")
     def syncing(sync: Any, self: MemoryStore) -> None:
@@ -107,7 +107,7 @@ def marker_before_the_sync(patch: Patch) -> None:
 
 @mutant(AREA, SUSPICION, "test_the_marker_knows_a_term_and_a_group_before_they_can_be_told_to_anybody")
 def marker_not_settled(patch: Patch) -> None:
-    """The tail marker is written, and never made durable."""
+    """The sync checkpoint is written, and never made durable."""
     patch.setattr(Marker, "settle", lambda self: None)
 
 

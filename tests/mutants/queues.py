@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any
 
 from raftmq.client._queue import settling
-from raftmq.client._queue.key_runs import KeyRun
+from raftmq.client._queue.key_ordering import KeyRun
 from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker

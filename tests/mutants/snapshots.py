@@ -9,7 +9,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.core import Core
 from raftmq.core.raft.types import HardState
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from tests.mutants.table import Patch, mutant
 

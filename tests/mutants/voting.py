@@ -14,7 +14,7 @@ from raftmq.core.raft.progress import ProgressTracker
 from raftmq.core.raft.types import HardState, Role
 from raftmq.node.controller import disk_epochs
 from raftmq.node.replica.leader.append import GroupFollowers
-from raftmq.node.storage import memory, suspect_disks
+from raftmq.node.storage import lost_write_detection, memory_store
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "votes"
@@ -110,21 +110,21 @@ def suspect_votes(patch: Patch) -> None:
 
 @mutant(AREA, "tests/node/storage/test_memory_store.py", "test_losing_synced_batches_makes_the_disk_suspect")
 def loss_not_noticed(patch: Patch) -> None:
-    """The tail marker is not compared with what the disk holds."""
-    patch.setattr(memory, "loss", lambda mark, boot_count, sequence: None)
+    """The sync checkpoint is not compared with what the disk holds."""
+    patch.setattr(memory_store, "loss", lambda mark, boot_count, sequence: None)
 
 
 @mutant(AREA, "tests/node/storage/test_suspicion.py", "test_terms_rise_above_everything_that_is_known")
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 
-    @instead(patch, suspect_disks, "suspect")
+    @instead(patch, lost_write_detection, "suspect")
     def judging(judge: Any, rows: Any, mark: Any, before: Any, *known: Any) -> Any:
         judged = judge(rows, mark, before, *known)
         kept = tuple(replace(row, suspect=True) for row in rows)
         return replace(judged, rows=kept)
 
-    patch.setattr(memory, "suspect", judging)
+    patch.setattr(memory_store, "suspect", judging)
 
 
 @mutant(AREA, "tests/node/replica/test_manager.py", "test_a_new_process_is_in_sync_only_once_it_has_answered")

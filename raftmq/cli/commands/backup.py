@@ -19,7 +19,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 
 if TYPE_CHECKING:
-    from raftmq.node.backup.contents import BackupCheck, PartitionCheck
+    from raftmq.node.backup.backup_reader import BackupCheck, PartitionCheck
     from raftmq.node.backup.files import Manifest, MissingPartition
     from raftmq.node.backup.job import BackupProgress
     from raftmq.node.backup.transaction_outcomes import Outcomes
@@ -57,7 +57,7 @@ async def backup(
     """
     with command_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Import lazily, so that other commands start without loading the storage engine.
-        from raftmq.node.backup.contents import open_backup
+        from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.job import BackupJob
         from raftmq.node.backup.offline import opened
         from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
@@ -143,7 +143,7 @@ def command_errors() -> Iterator[None]:
 
 def verify(directory: Path, *, as_json: bool) -> None:
     """Check a backup, as ``raftmq verify`` does a data directory. Raises CommandError, typer.Exit."""
-    from raftmq.node.backup.contents import check, open_backup
+    from raftmq.node.backup.backup_reader import check, open_backup
     from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
     with command_errors(), output.notices.status(escape(f"reading {directory}")) as status:

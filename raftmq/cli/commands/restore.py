@@ -20,7 +20,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
 
 if TYPE_CHECKING:
-    from raftmq.node.backup.contents import Backup
+    from raftmq.node.backup.backup_reader import Backup
     from raftmq.node.backup.restore_plan import RestorePlan
     from raftmq.node.backup.restoring import RestoredNode
 
@@ -57,7 +57,7 @@ def restore(
     cluster = load(config)
     with command_errors(), output.notices.status(escape(f"reading {backup}")) as status:
         # Import lazily, so that other commands start without loading the storage engine.
-        from raftmq.node.backup.contents import open_backup
+        from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.restoring import (
             check_restore_id,
             check_vacant,

@@ -8,7 +8,7 @@ import typer
 
 from raftmq.cli import run_node
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, fail
-from raftmq.config.source import NODE_VARIABLE
+from raftmq.config.locations import NODE_VARIABLE
 
 
 def serve(

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftmq.client._blocking.parts import BlockingMessage, Facade, waited
+from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, waited
 from raftmq.client._net.event_loop import LoopThread, Waited
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.queue_message import QueueMessage

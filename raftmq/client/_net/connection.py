@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from raftmq.client._net.connection_monitor import Link, Methods, Options, ThroughputEstimator
 from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
-from raftmq.client._net.link import Link, Methods, Options, ThroughputEstimator
 from raftmq.client._net.login import LoginCall, Session
 from raftmq.client._produce.produce_stream import ProduceStream
 from raftmq.common import grpc_status

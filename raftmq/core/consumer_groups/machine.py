@@ -16,7 +16,7 @@ from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS, ProducerEpoch
 from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownGroup, UnknownMember
 from raftmq.internal.v1 import storage_pb2
 

@@ -15,7 +15,7 @@ from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
 from raftmq.core.consumer_groups.types import Assignor, Member, OffsetAndMetadata, Ownership, Position, TopicPartition
-from raftmq.core.records.state import parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import groups_pb2
 
 _LENGTH = struct.Struct(">H")

@@ -22,7 +22,7 @@ from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import UserEvent
-from raftmq.core.records.state import PoisonEntry, TopicKind, parse_strictly
+from raftmq.core.records.state_machine import PoisonEntry, TopicKind, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, TopicSettings
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata.checks import check_name, fits, present
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
+from raftmq.core.metadata.validation import check_name, fits, present
 from raftmq.errors import (
     AlreadyExists,
     InvalidArgument,

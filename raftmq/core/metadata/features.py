@@ -28,7 +28,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 

@@ -16,7 +16,6 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acls import RulesSet
-from raftmq.core.metadata.checks import fits, present
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
     ExchangeEvent,
@@ -30,7 +29,8 @@ from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_cha
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
-from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.core.metadata.validation import fits, present
+from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.settings import TopicSettings
 
 FIRST_PRODUCER_ID = ProducerId(1)

@@ -16,7 +16,7 @@ from raftmq.core.metadata.features import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
 from raftmq.internal.v1 import storage_pb2
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 
 from raftmq.common.ids import NodeId, ProducerId
-from raftmq.core.metadata.checks import check_range
 from raftmq.core.metadata.events import Event, NodeFenced, NodeRegistered, NodeUnfenced, ProducerIdsAllocated
 from raftmq.core.metadata.image import MetadataImage, NodeRecord
+from raftmq.core.metadata.validation import check_range
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownNode
 
 REMOVED_FIELD = "id.store"

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId
-from raftmq.core.metadata.checks import check_name, fits, present
 from raftmq.core.metadata.exchanges import check_routing_key
 from raftmq.core.metadata.immutable_maps import with_changes, without
+from raftmq.core.metadata.validation import check_name, fits, present
 from raftmq.errors import (
     InvalidArgument,
     PreconditionFailed,

@@ -30,7 +30,7 @@ from raftmq.core.metadata.immutable_maps import SharedMap, changed_keys, differe
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.core.metadata.users import AccessKeyMade, Users, UserSet
-from raftmq.core.records.state import parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import metadata_rows_pb2 as rows_pb2
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings

@@ -18,7 +18,6 @@ from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
 from raftmq.common.schema import Value
-from raftmq.core.metadata.checks import check_name, check_range
 from raftmq.core.metadata.events import (
     Event,
     PartitionAssigned,
@@ -30,8 +29,9 @@ from raftmq.core.metadata.events import (
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.placement import Candidate, eligible, led_by, place, place_on
 from raftmq.core.metadata.queue_groups import find, first_groups
+from raftmq.core.metadata.validation import check_name, check_range
 from raftmq.core.raft.membership import majority
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 

@@ -28,7 +28,7 @@ from raftmq.core.partition.queues.commands import (
 )
 from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX
-from raftmq.core.records.state import PoisonEntry, parse_strictly
+from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 
 VERSION = 1

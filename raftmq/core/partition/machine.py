@@ -54,7 +54,7 @@ from raftmq.core.records.batch import (
 )
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.record_ids import read_record_ids
-from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2

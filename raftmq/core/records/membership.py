@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.entry import CorruptEntry
-from raftmq.core.records.state import parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import peer_pb2
 
 VERSION = 1

@@ -14,7 +14,7 @@ from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.records.state import PoisonEntry, parse_strictly
+from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
 VERSION = 1

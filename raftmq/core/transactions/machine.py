@@ -11,7 +11,7 @@ from raftmq.common.ids import LogIndex, ProducerId, WallMs
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.transaction import End, Moment, State, Transaction

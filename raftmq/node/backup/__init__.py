@@ -5,10 +5,10 @@
 ``transaction_order``     orders the steps of a transactional producer across all logs (no I/O)
 ``consistent_cut``        finds the index in each log at which all transactions are complete (no I/O)
 ``offline``               reads the data from the disk of one stopped node instead
-``contents``              reads a backup and checks that it is complete
+``backup_reader``         reads a backup and checks that it is complete
 ``restore_plan``          derives the new cluster's metadata from the old cluster's (no I/O)
 ``transaction_outcomes``  decides which of the transactions that are open in a backup are committed
-``fixups``                ends open transactions and removes group members in the restored logs
+``restore_entries``       ends open transactions and removes group members in the restored logs
 ``restoring``             writes data directories for the nodes of the new cluster, while they are stopped
 
     running cluster ── raftmq.v1.Backup ───> job ────> files ──> contents ──> restoring ──> data directories

@@ -43,13 +43,13 @@ from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.machines import LogMachine
 from raftmq.core.partition import commands as partition_commands
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import QueueCommand, Reserve, Routed
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import TRANSACTION_VERSION
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
 from raftmq.node.backup.transaction_order import (

@@ -32,7 +32,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.records.entry import crc32c
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import SnapshotPart
-from raftmq.node.storage.tail_marker import sync_directory
+from raftmq.node.storage.sync_checkpoint import sync_directory
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 

@@ -27,12 +27,12 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.entry import CorruptEntry, chain_follows
-from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.backup import files
+from raftmq.node.backup.backup_reader import NOT_THERE, MetadataLog, read_state
 from raftmq.node.backup.consistent_cut import ConsistentCut, Tail
-from raftmq.node.backup.contents import NOT_THERE, MetadataLog, read_state
 from raftmq.node.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
 from raftmq.node.backup.offline import DiskSource
 from raftmq.node.interfaces import (

@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset
-from raftmq.core.machines import machine_of
 from raftmq.core.raft.types import SnapshotMeta
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.segment import ROW
+from raftmq.core.state_machine_factory import machine_of
 from raftmq.errors import UnknownPartition
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotHead, SnapshotSegment, StateKind, StorageRefused
@@ -25,9 +25,9 @@ from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot
 from raftmq.node.storage.database import Database
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import Family, node_key
-from raftmq.node.storage.opening import read_replicas
+from raftmq.node.storage.log_reader import StoredLogs
+from raftmq.node.storage.open_directory import read_replicas
 from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.transport.snapshot_codec import encode_part
 
 PART_BYTES = 1024 * 1024

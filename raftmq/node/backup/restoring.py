@@ -25,10 +25,10 @@ from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.membership import encode_membership
-from raftmq.core.records.state import TopicKind
-from raftmq.node.backup.contents import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
 from raftmq.node.backup.files import NoBackup
-from raftmq.node.backup.fixups import LogAppender, adapt
+from raftmq.node.backup.restore_entries import LogAppender, adapt
 from raftmq.node.backup.restore_plan import RestorePlan, plan
 from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY
@@ -46,9 +46,9 @@ from raftmq.node.interfaces import (
 from raftmq.node.replica.log import MEMBERSHIP_VERSION
 from raftmq.node.replica.replica_rows import fresh_row
 from raftmq.node.storage.directory import DATABASE, MARKER
-from raftmq.node.storage.opening import found
+from raftmq.node.storage.open_directory import found
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.tail_marker import sync_directory
+from raftmq.node.storage.sync_checkpoint import sync_directory
 
 UNFINISHED = "unfinished-restore"
 """The folder inside a data directory that the restore writes to. A node does not start while this folder exists."""

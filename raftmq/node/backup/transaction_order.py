@@ -20,9 +20,9 @@ from typing import NamedTuple
 from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.machines import LogMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.producers import ProducerState
+from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.transaction import State, Transaction
 
 Participant = TopicPartition | str

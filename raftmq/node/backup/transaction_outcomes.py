@@ -30,11 +30,11 @@ from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.partition.producers import EXPIRY_MS
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, TRANSACTION_VERSION, partition_for_key
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
-from raftmq.node.backup.contents import Backup, PartitionContents, read_entries, read_machine
+from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, read_machine
 from raftmq.node.backup.transaction_order import (
     Participant,
     Phase,

@@ -24,8 +24,8 @@ from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, Routing
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.activity import Activity
 from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
+from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.record_search import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
 from raftmq.node.broker.operations import BackupService, OperationService
@@ -38,7 +38,7 @@ from raftmq.node.broker.queues.move_back import MoveBackMethod
 from raftmq.node.broker.queues.receive import ReceiveMethod
 from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
-from raftmq.node.broker.queues.work import serve_work
+from raftmq.node.broker.queues.worker_stream import serve_work
 from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.controller.operation_driver import Operations
 from raftmq.node.controller.recovery import Recovery

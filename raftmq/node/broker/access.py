@@ -37,7 +37,7 @@ from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler
 from raftmq.node.broker.dispatch.streams import Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
-from raftmq.node.net.profile import current_listener
+from raftmq.node.net.listener_profile import current_listener
 from raftmq.v1 import access_pb2, rules_pb2
 
 CATCH_UP_MS = 500

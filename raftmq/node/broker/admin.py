@@ -18,8 +18,8 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_of
 from raftmq.node.net.interceptor import told

@@ -15,14 +15,14 @@ from raftmq.core.metadata.nodes import PRODUCER_ID_BLOCK
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.producers import ProducerState
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
 from raftmq.node.broker.deduplication import ProduceOnce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
-from raftmq.node.broker.dispatch.fields import timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, StreamHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView
 from raftmq.node.broker.produce import ProduceMethod, produce_stream

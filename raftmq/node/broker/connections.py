@@ -21,13 +21,13 @@ from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ClientActivity, ConsumerState
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import paging
-from raftmq.node.broker.monitoring.activity import Activity
-from raftmq.node.broker.monitoring.all_nodes import AllNodes
 from raftmq.node.broker.monitoring.queue_names import queue_name
+from raftmq.node.broker.monitoring.rate_sampler import Activity
+from raftmq.node.broker.monitoring.scatter_gather import AllNodes
 from raftmq.v1.connections_pb2 import (
     CloseConnectionRequest,
     CloseConnectionResponse,

@@ -18,8 +18,8 @@ from raftmq.core.partition.message_ids import DEFAULT_WINDOW
 from raftmq.errors import InvalidArgument, UnexpectedOffset
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX
 from raftmq.node.broker.dispatch.methods import FanOut, Responders, SubRequest
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PRODUCE, TIMEOUT_MAX_MS, ProduceMethod
 from raftmq.node.interfaces import Clock

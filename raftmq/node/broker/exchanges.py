@@ -46,12 +46,12 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import duration_ms, expect_named
 from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_named
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
-from raftmq.node.controller.decisions import Decide
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.controller.proposal_batching import Decide
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.net.interceptor import told
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 

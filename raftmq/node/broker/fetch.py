@@ -28,8 +28,8 @@ from raftmq.core.records.batch import (
 from raftmq.errors import CorruptBatch, DataLoss, InvalidArgument, NoLeader, NotLeader, Outcome, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, duration_ms
 from raftmq.node.broker.dispatch.methods import Responders, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms
 from raftmq.node.broker.dispatch.streams import Credit, Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.interfaces import BatchRow

@@ -21,8 +21,8 @@ from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, timestamp_ms
 from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator

@@ -29,8 +29,8 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator, MemberHeartbeat
 from raftmq.v1 import groups_pb2

@@ -15,13 +15,13 @@ from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.shared_queues import limiting_groups
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, Unimplemented, UnknownPartition, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
 from raftmq.node.broker.routing import Routing
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.decisions import Decide
+from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.queues.queue_leaders import LocalQueues

@@ -52,8 +52,8 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.methods import FanOut, Respond, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.streams import Stream
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
 from raftmq.node.net.interceptor import told

@@ -22,8 +22,8 @@ from raftmq.errors import InvalidArgument, NotReady, UnknownTopic, UnknownTransa
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, milliseconds, transaction_id
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, milliseconds, transaction_id
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.controller.controller import Controller

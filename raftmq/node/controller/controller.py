@@ -3,8 +3,8 @@
 Every node reads its own copy (the image), and only the leader of the metadata Raft group makes changes (decisions).
 
 A decision is a pure function from the image to events. The events are appended to group 0 in one entry, and only
-replaying them changes the image, in the same way on every node. ``decisions`` ensures that each decision sees the
-results of all earlier ones.
+replaying them changes the image, in the same way on every node. ``proposal_batching`` ensures that each decision sees
+the results of all earlier ones.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
 from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
     DeadlineExceeded,
     NotEnoughReplicas,
@@ -37,11 +37,11 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.controller.capacity import Capacity
 from raftmq.node.controller.control_loop import Upgrade
-from raftmq.node.controller.decisions import Decide, Decisions, too_late
 from raftmq.node.controller.metadata_log_truncation import MetadataTruncation
+from raftmq.node.controller.partition_admission import Capacity
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
+from raftmq.node.controller.proposal_batching import Decide, Decisions, too_late
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.interfaces import Forward

@@ -1,10 +1,10 @@
 """Detects that this disk was rolled back to an older copy of itself, such as a VM snapshot or a directory backup.
 
 Such a disk is intact, but has forgotten what it acknowledged and voted since the copy was made. If it voted anyway, a
-majority could elect a leader that lacks acknowledged records. The tail marker does not notice, because it was restored
-with the rest. So the evidence is kept on the other nodes. At each start and every ten minutes, the node creates an
-*epoch* for its disk: a counter and a random token. It sends (*shows*) the epoch to each of the other nodes, its
-*witnesses*, which store it:
+majority could elect a leader that lacks acknowledged records. The sync checkpoint does not notice, because it was
+restored with the rest. So the evidence is kept on the other nodes. At each start and every ten minutes, the node
+creates an *epoch* for its disk: a counter and a random token. It sends (*shows*) the epoch to each of the other nodes,
+its *witnesses*, which store it:
 
     this disk                                       a witness
     draws an epoch, syncs it as pending
@@ -28,8 +28,9 @@ sent, and a copy that contacts only nodes that have been down ever since it was 
 **Such a disk recovers automatically.** It has forgotten up to which term it voted and acknowledged,
 in every group. Each forgotten vote and acknowledgement involved another node, as the candidate or the leader, and that
 node remembers the term. So the node stays out of all Raft groups until every other node of the cluster has reported its
-newest term. Then the disk raises its own terms above all of them, and is *suspect* (``storage/suspect_disks.py``): it
-votes in a group again once a leader that was elected without it has brought it up to date there.
+newest term. Then the disk raises its own terms above all of them, and is *suspect*
+(``storage/lost_write_detection.py``): it votes in a group again once a leader that was elected without it has brought
+it up to date there.
 
 All other nodes have to answer, not only a majority: an election that no candidate won is known to its candidate alone.
 A node that was removed does not count. If a second disk was restored from an older copy too, each of the two waits for

@@ -13,7 +13,7 @@ from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicReco
 from raftmq.core.metadata.immutable_maps import touched
 from raftmq.core.partition.message_ids import Window
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.manager import ReplicaManager

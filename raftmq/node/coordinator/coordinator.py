@@ -24,7 +24,7 @@ from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
 from raftmq.core.metadata.features import OFFSETS_EXPIRE
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotReady, RaftmqError, StaleMember, UnknownGroup, UnknownMember
 from raftmq.node.coordinator.added_partitions import begin_added
 from raftmq.node.coordinator.proposals import COMMAND_TIMEOUT_MS, Proposals

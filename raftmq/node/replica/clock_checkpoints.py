@@ -18,9 +18,9 @@ timer here: it only frees memory, and an idle log adds neither.
 from __future__ import annotations
 
 from raftmq.core.consumer_groups.machine import GroupsMachine
-from raftmq.core.machines import AnyMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica

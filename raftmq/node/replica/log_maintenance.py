@@ -31,13 +31,13 @@ from raftmq.common.timers import turn_after
 from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.commands import Trim
 from raftmq.core.consumer_groups.machine import GroupsMachine
-from raftmq.core.machines import AnyMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import TrimCommand
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.message_ids import Window
 from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.raft.errors import RaftError
+from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed

@@ -17,7 +17,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, BootCount, Generation, GroupId, 
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.interfaces import (
     Channel,
     Clock,
@@ -36,10 +36,10 @@ from raftmq.node.interfaces import (
     WriteOp,
 )
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
-from raftmq.node.replica.liveness.early_messages import EarlyMessages
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
 from raftmq.node.replica.liveness.leadership import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
+from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica

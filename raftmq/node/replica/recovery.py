@@ -11,14 +11,14 @@ from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, ReplicaId, Term, Tick
-from raftmq.core.machines import AnyMachine, machine_of
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
 from raftmq.core.records.entry import LogEntry, chain_follows
 from raftmq.core.records.segment import SegmentRow
-from raftmq.core.records.state import CorruptState
+from raftmq.core.records.state_machine import CorruptState
+from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import Anchor, PutNode, ReplicaRow, StateKind, StorageError, Store
@@ -225,7 +225,8 @@ class ReplicaRebuilder:
     where its old data lies. The row's key identifies only the group. Rows are also small, so one file block holds the
     rows of many groups: if a block is damaged, the scan cannot even tell which other rows it held, and a replica that
     is mistaken for a new one may vote. So the store refuses to open and tells the operator what to do
-    (``storage/opening.py``). An empty disk is a new store, whose votes do not count until an operator has admitted it.
+    (``storage/open_directory.py``). An empty disk is a new store, whose votes do not count until an operator has
+    admitted it.
     """
 
     def __init__(self, owner: ReplicaManager) -> None:

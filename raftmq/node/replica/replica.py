@@ -20,7 +20,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
-from raftmq.core.machines import AnyMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -28,7 +27,8 @@ from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role, earlier
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.segment import ROW, SegmentRow
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
+from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.errors import LeadershipLost, RaftmqError
 from raftmq.node.interfaces import (
     GroupMessage,

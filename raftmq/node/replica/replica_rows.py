@@ -10,7 +10,7 @@ from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, 
 from raftmq.core.raft.messages import Ready
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.interfaces import Anchor, DropReplica, LostTail, PutReplica, ReplicaRow, TrimBefore, TrimPoint, WriteOp
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 ::
 
     <data>/           mode 0700, locked (flock) while a store has it open
-      marker          the tail marker (tail_marker.py); created before the database, so a missing one means data loss
+      marker          the sync checkpoint (sync_checkpoint.py), created first: a missing one means data loss
       marker.new      a marker being made
       db/             RocksDB
 
@@ -26,7 +26,7 @@ import structlog
 from raftmq.common.auth import audit
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
-from raftmq.node.storage.tail_marker import sync_directory
+from raftmq.node.storage.sync_checkpoint import sync_directory
 
 MARKER = "marker"
 DATABASE = "db"

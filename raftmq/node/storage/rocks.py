@@ -22,11 +22,11 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
-from raftmq.node.storage.opening import OpenedDirectory, open_disk, read_replicas, suspect_all
+from raftmq.node.storage.log_reader import StoredLogs
+from raftmq.node.storage.open_directory import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
-from raftmq.node.storage.tail_marker import MarkerRecord
+from raftmq.node.storage.sync_checkpoint import MarkerRecord
 from raftmq.node.storage.write_batch import BatchBuilder, Tails
 
 SETTLE_EVERY_S = 0.05
@@ -108,9 +108,9 @@ class RocksStore(StoredLogs):
         self._groups = max(self._groups, builder.groups)
 
     def sync(self) -> None:
-        """Make all writes durable. The tail marker file is synced at most once per ``SETTLE_EVERY_S``, because syncing
-        a second file would delay every acknowledgement. It is synced at once if its upper bounds on terms or groups
-        were raised; see the README."""
+        """Make all writes durable. The sync checkpoint file is synced at most once per ``SETTLE_EVERY_S``, because
+        syncing a second file would delay every acknowledgement. It is synced at once if its upper bounds on terms or
+        groups were raised; see the README."""
         sequence = self._database.sequence
         if sequence == self._marker.mark.sequence:
             self.settle()
@@ -130,7 +130,7 @@ class RocksStore(StoredLogs):
             self._marker.settle()
             self._settled_at = time.monotonic()
         except OSError as error:
-            raise self._database.fail("the tail marker cannot be synced", error) from error
+            raise self._database.fail("the sync checkpoint cannot be synced", error) from error
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         suspect_all(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
@@ -180,7 +180,7 @@ class RocksStore(StoredLogs):
         try:
             self._marker.note(mark)
         except OSError as error:
-            raise self._database.fail("the tail marker cannot be written", error) from error
+            raise self._database.fail("the sync checkpoint cannot be written", error) from error
 
     def close(self) -> None:
         """Flush, close, unlock. Idempotent. After a failure nothing is flushed. Raises StorageError."""

@@ -3,7 +3,7 @@
 Nothing is repaired or changed. The checks cover:
 
     the directory     its owner, its permissions, and foreign files
-    the tail marker   both slots, and that every write that it lists as synced is present
+    the sync checkpoint   both slots, and that every write that it lists as synced is present
     the node          the identity row
     each replica      see ``verify_log``
     the rest          rows that belong to no replica
@@ -32,10 +32,10 @@ from raftmq.node.storage.keys import (
     key_group,
     value_number,
 )
+from raftmq.node.storage.lost_write_detection import loss
 from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rows import DiskIdentity, UnknownFormat, decode_identity, decode_replica
-from raftmq.node.storage.suspect_disks import loss
-from raftmq.node.storage.tail_marker import SLOT_BYTES, MarkerLost, decode_mark, read_marker
+from raftmq.node.storage.row_codec import DiskIdentity, UnknownFormat, decode_identity, decode_replica
+from raftmq.node.storage.sync_checkpoint import SLOT_BYTES, MarkerLost, decode_mark, read_marker
 from raftmq.node.storage.verify_log import LogReport, check_replica
 
 
@@ -88,7 +88,7 @@ def verify(path: Path) -> Report:
     try:
         if not directory.has_marker and not directory.has_database:
             raise StorageRefused(
-                f"{path} is not a raftmq data directory: it contains neither a tail marker nor a database"
+                f"{path} is not a raftmq data directory: it contains neither a sync checkpoint nor a database"
             )
         report = Report(path)
         for problem in directory.problems():
@@ -160,7 +160,7 @@ def _check_end(directory: DataDirectory, report: Report) -> None:
     except StorageError:
         report.note(
             "database",
-            "the write-ahead log does not end with a whole record, as after a crash; what the tail marker "
+            "the write-ahead log does not end with a whole record, as after a crash; what the sync checkpoint "
             "covers was compared with it",
         )
 

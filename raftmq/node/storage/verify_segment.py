@@ -29,7 +29,7 @@ from raftmq.core.records.segment import (
     hash_of_record,
     key_offset,
 )
-from raftmq.node.storage.reading import StoredLogs
+from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.v1 import types_pb2
 
 _END = b"\4"

@@ -41,7 +41,7 @@ from raftmq.node.storage.keys import (
     state_key,
     value_number,
 )
-from raftmq.node.storage.rows import encode_offset, encode_replica
+from raftmq.node.storage.row_codec import encode_offset, encode_replica
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class BatchBuilder:
         """The generations in the replica rows after this batch, or None for a deleted row."""
         self.term = Term(0)
         self.groups = 0
-        """The upper bounds on terms and Raft groups for the tail marker."""
+        """The upper bounds on terms and Raft groups for the sync checkpoint."""
         self._stored_tails = tails
         self._stored_generations = generations
         self._logs: dict[Generation, LogChange] = {}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations, methods, permissions
-from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
+from raftmq.protocols.amqp.base_classes import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.consuming import ChannelSubscriber
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, to_amqp_error

@@ -21,9 +21,9 @@ from raftmq.common.auth.audit import client_address
 from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.activity import AmqpActivity
-from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
+from raftmq.protocols.amqp.base_classes import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.channel import Channel, closing_fields
+from raftmq.protocols.amqp.consumer_stats import AmqpActivity
 from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
 from raftmq.protocols.amqp.flow_control import WRITE_BYTES

@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftmq.protocols.amqp import fields, methods, permissions, x_death
-from raftmq.protocols.amqp.base import BaseChannel
+from raftmq.protocols.amqp.base_classes import BaseChannel
 from raftmq.protocols.amqp.consumer_timeout import AcknowledgementTimer
 from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority, own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE

@@ -28,7 +28,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.node.broker import rpc
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.protocols import privileged_calls

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Sequence
 
 from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
 from raftmq.protocols.amqp import methods, permissions, x_death
-from raftmq.protocols.amqp.base import BaseChannel
+from raftmq.protocols.amqp.base_classes import BaseChannel
 from raftmq.protocols.amqp.context import PAUSE_S, Progress
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope

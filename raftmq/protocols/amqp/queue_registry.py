@@ -24,7 +24,7 @@ import structlog
 
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
 from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import Declaration

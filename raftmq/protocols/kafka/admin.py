@@ -12,7 +12,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
 from raftmq.node.broker import rpc
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code
 from raftmq.protocols.kafka.records import each_partition

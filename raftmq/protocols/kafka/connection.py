@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ANSWER_BYTES
 from raftmq.node.net.interceptor import CallCounts, forget_frames
 from raftmq.node.replica.resource_limits import MemoryBudget, Share
-from raftmq.protocols.activity import TransportActivity
+from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Malformed
 from raftmq.protocols.kafka.errors import CloseConnection

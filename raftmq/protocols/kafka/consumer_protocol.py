@@ -22,7 +22,7 @@ from uuid import UUID
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition, numbers_by_topic
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
     FencedMember,
     InvalidArgument,

@@ -20,7 +20,7 @@ from raftmq.core.records import kafka
 from raftmq.core.records.batch import open_record_set
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.context import CALL_MS

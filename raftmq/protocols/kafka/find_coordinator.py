@@ -19,7 +19,7 @@ from raftmq.node.broker import rpc
 from raftmq.node.broker.groups import GROUP_NAMES
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.rpc import Rpc
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.v1 import groups_pb2, transactions_pb2

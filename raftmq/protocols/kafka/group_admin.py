@@ -12,7 +12,7 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.node.broker import rpc
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.classic_group import CONSUMER_PROTOCOL, State
 from raftmq.protocols.kafka.consumer_protocol import ASSIGNORS, NO_TOPIC, MemberHandlers

@@ -18,7 +18,7 @@ from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
 from raftmq.node.broker import rpc
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
 from raftmq.protocols.kafka.groups import GroupHandlers

@@ -15,7 +15,7 @@ from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError, UnknownPro
 from raftmq.node.broker import rpc
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.interfaces import BatchRow
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.replica.reading import Visibility
 from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.kafka.batch_merging import Appended, Appends

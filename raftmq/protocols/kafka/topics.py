@@ -20,7 +20,7 @@ from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.broker.admin import SIDE_BY_SIDE
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of

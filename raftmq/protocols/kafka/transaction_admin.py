@@ -13,7 +13,7 @@ from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
 from raftmq.node.broker import rpc
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
 from raftmq.protocols.kafka.records import each_partition

@@ -18,7 +18,7 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, invalid, shown
 from raftmq.protocols.sqs.fields import json_object
-from raftmq.protocols.sqs.label import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
+from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
 
 GROUP = "sqs"

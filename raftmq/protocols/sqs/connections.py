@@ -15,7 +15,7 @@ from aiohttp.http import HttpProcessingError
 
 from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.errors import Overloaded
-from raftmq.protocols.activity import TransportActivity
+from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
 from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError

@@ -9,7 +9,7 @@ from raftmq.config import ClusterConfig
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_watch import LeaderWatch
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.net.fairness import Turnstile
+from raftmq.node.net.event_loop_fairness import Turnstile
 from raftmq.node.net.interceptor import CallCounts
 
 AT_ONCE = 32

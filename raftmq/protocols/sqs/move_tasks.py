@@ -39,10 +39,10 @@ from raftmq.protocols.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
 from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid, to_sqs_error
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import RATE_MAX, Label, Move
 from raftmq.protocols.sqs.queues import counts_of, sources_of, visible
 from raftmq.protocols.sqs.sending import by_partition
 from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.stored_attributes import RATE_MAX, Label, Move
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 
 _log = structlog.get_logger(__name__)

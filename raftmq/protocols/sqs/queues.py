@@ -21,8 +21,8 @@ from raftmq.protocols.sqs import attributes, fields
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import Label, label_of
 from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.stored_attributes import Label, label_of
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, queue_pb2
 

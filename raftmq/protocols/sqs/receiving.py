@@ -24,8 +24,8 @@ from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Qu
 from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing, shown, to_sqs_error
 from raftmq.protocols.sqs.fields import ENTRIES_MAX, Json
-from raftmq.protocols.sqs.label import WAIT_S_MAX
 from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.stored_attributes import WAIT_S_MAX
 from raftmq.v1 import queue_pb2
 
 PAUSED_S = 1.0

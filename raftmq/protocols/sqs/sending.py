@@ -20,8 +20,8 @@ from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import Queue
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 
 _TOKEN = re.compile(r"[\x21-\x7e]{1,128}")

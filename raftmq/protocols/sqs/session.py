@@ -20,7 +20,7 @@ from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, name_in_url, queue_i
 from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import no_such_queue
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import Label
+from raftmq.protocols.sqs.stored_attributes import Label
 from raftmq.v1 import admin_pb2
 
 CATCH_UP_MS = 1_000

@@ -24,7 +24,7 @@ from raftmq.protocols.context import ClientContext
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 
 CALL_MS = 30_000
 DEPTH_MAX = 32

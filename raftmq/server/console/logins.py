@@ -14,7 +14,7 @@ from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
 from raftmq.server.observe.endpoints import NO_STORE
 from raftmq.server.observe.http import read_body
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import access_pb2
 
 LOGIN_BYTES_MAX = 8 * 1024

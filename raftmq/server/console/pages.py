@@ -8,7 +8,7 @@ from aiohttp import web
 
 from raftmq.server.console.gateway import Gateway
 from raftmq.server.console.logins import Logins
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.version import __version__
 
 TYPES = {"js": "text/javascript", "css": "text/css", "html": "text/html", "svg": "image/svg+xml"}

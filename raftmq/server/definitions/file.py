@@ -15,8 +15,8 @@ from raftmq.common.auth.rules import ANY_NAME, Operation, Resource, Rule
 from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN
 from raftmq.common.schema import Schema, Value
 from raftmq.config.fields import Model, OptionalPath
+from raftmq.config.locations import ConfigError
 from raftmq.config.reading import explain, parse_yaml, read
-from raftmq.config.source import ConfigError
 from raftmq.errors import InvalidArgument
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 

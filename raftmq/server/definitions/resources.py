@@ -13,9 +13,9 @@ from raftmq.common.auth.rules import Rule, names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.common.frozen import frozen
 from raftmq.common.schema import Value
-from raftmq.config.source import ConfigError
+from raftmq.config.locations import ConfigError
 from raftmq.core.metadata import users
-from raftmq.core.metadata.checks import check_name
+from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.protocols.amqp import declarations

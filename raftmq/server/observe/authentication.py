@@ -8,8 +8,8 @@ from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.callers import Caller, by_certificate
 from raftmq.common.tls import node_name
 from raftmq.errors import NotReady, Unauthenticated
-from raftmq.node.net.profile import current_listener
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.node.net.listener_profile import current_listener
+from raftmq.server.observe.node_components import NodeParts
 
 
 def session_cookie(request: web.Request, cluster_id: str) -> str:

@@ -18,14 +18,14 @@ from raftmq.common.auth.rules import Operation, Resource
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.node.net.listener import MakeContext
-from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile
+from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 
 NO_STORE = {"Cache-Control": "no-store"}
 ASK_TO_SIGN_IN = 'Basic realm="raftmq", charset="UTF-8"'

@@ -14,9 +14,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftmq.errors import MessageTooLarge
-from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile
+from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.node.net.tcp import PortListener
-from raftmq.server.observe.port import CONNECTIONS_MAX
+from raftmq.server.observe.http_listener import CONNECTIONS_MAX
 
 _log = structlog.get_logger(__name__)
 _nobody = logging.Logger("http", logging.CRITICAL + 1)

@@ -11,7 +11,7 @@ from raftmq.core.raft.types import Role
 from raftmq.node.assembly import NodeCore
 from raftmq.node.broker.cluster_service import SILENCE_MAX_MS
 from raftmq.node.broker.group_admin import SERIES_MAX
-from raftmq.node.broker.monitoring.activity import by_topic
+from raftmq.node.broker.monitoring.rate_sampler import by_topic
 from raftmq.node.replica.driver import Driver
 from raftmq.node.replica.leader.depth_limits import Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
@@ -22,7 +22,7 @@ from raftmq.server.observe import metrics, queue_metrics
 from raftmq.server.observe.health import ready
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import MonotonicCounters
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.version import __version__
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import disks, faults, final_read, observer, proxies, shim, topology, workloads
 from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
+from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, Targeted
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.plans import DiskFull, FaultPlan, PowerCut, Targeted
 from raftmq.testing.chaos.startup import Settings as Settings
 from raftmq.testing.chaos.startup import start_cluster
 from raftmq.testing.chaos.topology import Topology

@@ -14,11 +14,11 @@ from pydantic import Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
 from raftmq.config.checking import line_of
-from raftmq.config.keys import suggestion
+from raftmq.config.key_tree import suggestion
 from raftmq.config.reading import compose, parse_yaml
-from raftmq.testing.chaos.application.plan import ApplicationPlan
+from raftmq.testing.chaos.application.schema import ApplicationPlan
 from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
-from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
+from raftmq.testing.chaos.fault_schema import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
 from raftmq.testing.chaos.validation_errors import problems_of
 from raftmq.testing.history import properties
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from raftmq.client import Client
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.application.runner import Application
+from raftmq.testing.chaos.fault_schema import Role, Targeted
 from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.observer import Observer
-from raftmq.testing.chaos.plans import Role, Targeted
 from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.roles import CONTROLLER, Leadership, RoleProof, Roles
+from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.workers import WorkerProcesses

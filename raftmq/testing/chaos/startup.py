@@ -19,7 +19,7 @@ from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.observer import Observer, direct_client
 from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.roles import Roles
+from raftmq.testing.chaos.raft_roles import Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Launch, Launcher, Topology
 from raftmq.testing.chaos.verdict import (

@@ -11,8 +11,8 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, Defaults, Timeouts
 from raftmq.config.certificates import closed
+from raftmq.config.locations import OVERRIDE_PREFIX
 from raftmq.config.models import ADMIN_FILE
-from raftmq.config.source import OVERRIDE_PREFIX
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
 from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports

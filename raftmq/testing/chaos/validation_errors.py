@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from raftmq.config.keys import item_type, keys_of, suggestion
+from raftmq.config.key_tree import item_type, keys_of, suggestion
 from raftmq.config.reading import explain
 
 Location = tuple[int | str, ...]

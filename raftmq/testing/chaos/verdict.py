@@ -21,11 +21,11 @@ from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.testing.chaos.experiment import Experiment
-from raftmq.testing.chaos.roles import RoleProof
+from raftmq.testing.chaos.raft_roles import RoleProof
 from raftmq.testing.history import properties, recording
 from raftmq.testing.history.history import History, Outcome
 from raftmq.testing.history.properties import application, availability, elections, latency, liveness
-from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 HISTORY_FILE = "history.jsonl"
 FAULTS_FILE = "faults.jsonl"

@@ -3,7 +3,7 @@
 Each starts at its scheduled time and heals after its duration, and ``heal`` ends them all.
 
 Faults stay within the limits of raftmq's guarantees. Only one disk at a time loses synced data, and only while no
-replica is *suspect*, that is, still recovering from such a loss. The loss always reaches back past the tail marker,
+replica is *suspect*, that is, still recovering from such a loss. The loss always reaches back past the sync checkpoint,
 which records how far the log was synced, because a smaller loss cannot be detected.
 """
 
@@ -20,7 +20,7 @@ from raftmq.errors import RaftmqError
 from raftmq.internal.v1.transactions_pb2 import TransactionEnd
 from raftmq.node.controller.disk_epochs import EPOCHS_KEY, EpochsRow
 from raftmq.node.replica.snapshots.install import SnapshotFetch
-from raftmq.node.storage.memory import Disk
+from raftmq.node.storage.memory_store import Disk
 from raftmq.testing.sim.overload import Overload
 from raftmq.testing.sim.plan import KINDS, Step
 from raftmq.testing.sim.world.disk import DiskSpeed
@@ -247,7 +247,7 @@ class Faults:
         """Imitate a flipped bit in the synced part of the write-ahead log, by cutting the power and losing its last
         batches.
 
-        A real recovery silently stops at such damage, and only the tail marker reveals the loss.
+        A real recovery silently stops at such damage, and only the sync checkpoint reveals the loss.
         """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node) or not node.lose_tail(1 + step.picks[1] % 64):

@@ -19,7 +19,7 @@ from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.operation_driver import Operations
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.plan import MEMBER_KINDS, Step
 from raftmq.testing.sim.world.node import PEER_PORT
 

@@ -15,7 +15,7 @@ from raftmq.testing.sim.oracle import Partition, named
 from raftmq.testing.sim.read_committed import WAYS, Found, ReadMode, follow, read_whole
 from raftmq.testing.sim.transaction_history import TransactionHistory
 from raftmq.testing.sim.transaction_plan import ORDERS, TransactionPlan, UserLife
-from raftmq.testing.sim.transaction_users import User
+from raftmq.testing.sim.transactional_producers import User
 from raftmq.testing.sim.transactional_workers import Biller, create_queue
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel

@@ -26,7 +26,7 @@ from raftmq.core.consumer_groups.commands import (
 from raftmq.core.consumer_groups.consumed_offsets import Consumers, consumers_of
 from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import (
     FencedProducer,
     GroupNotEmpty,

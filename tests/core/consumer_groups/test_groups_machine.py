@@ -21,7 +21,7 @@ from raftmq.core.consumer_groups.commands import (
 )
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
-from raftmq.core.records.state import CorruptState, PoisonEntry, StateKind
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.errors import FencedMember, GroupNotEmpty, PreconditionFailed, StaleMember, UnknownGroup, UnknownMember
 from tests import states
 from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key

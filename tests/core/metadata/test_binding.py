@@ -26,7 +26,7 @@ from raftmq.core.metadata.exchanges import (
     unbind,
 )
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import (
     AlreadyExists,
     InvalidArgument,

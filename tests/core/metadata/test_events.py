@@ -56,7 +56,7 @@ from raftmq.core.metadata.users import (
     UserDeleted,
     UserSet,
 )
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import TopicSettings
 

@@ -25,7 +25,7 @@ from raftmq.core.metadata.features import Hold, VersionStatus
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import ClientQuotaDeleted
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.decisions import registration, replayed, replica

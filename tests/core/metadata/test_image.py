@@ -22,7 +22,7 @@ from raftmq.core.metadata.events import (
 )
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, PartitionRecord
 from raftmq.core.metadata.queue_groups import QueueGroupSet
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, image_of, registered, replica
 

@@ -10,7 +10,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import CorruptState, PoisonEntry, StateKind
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from tests.support.metadata.metadata_machine import entry
 
 ALLOCATED = ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000)

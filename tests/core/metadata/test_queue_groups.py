@@ -24,7 +24,7 @@ from raftmq.core.metadata.queue_groups import (
     delete_group,
     set_group,
 )
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings, TopicSettings

@@ -26,7 +26,7 @@ from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.snapshot_codec import Table
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.state import CorruptState, PoisonEntry, StateKind
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry

@@ -14,7 +14,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.state import PoisonEntry, StateKind
+from raftmq.core.records.state_machine import PoisonEntry, StateKind
 from tests.core.partition.queues.build import GROUP as QUEUE
 from tests.core.partition.queues.build import Partition as QueuePartition
 from tests.states import state_of

@@ -13,7 +13,7 @@ from raftmq.core.partition.commands import (
     encode,
 )
 from raftmq.core.partition.message_ids import Window
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import storage_pb2
 
 

@@ -17,7 +17,7 @@ from raftmq.core.partition.producers import APPEND
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import BATCH_VERSION, check_batch, make_batch
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import CorruptState, PoisonEntry, StateKind
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2

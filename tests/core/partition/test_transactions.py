@@ -13,7 +13,7 @@ from raftmq.core.partition.message_ids import Overlay
 from raftmq.core.partition.producers import EXPIRY_MS, Duplicate, LogPosition, knows_end
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.v1 import types_pb2
 from tests.states import restarted

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftmq.core.records.state import parse_strictly, unknown_field
+from raftmq.core.records.state_machine import parse_strictly, unknown_field
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 
 FIELD_99 = b"\x9a\x06\x01x"  # tag 99, length-delimited, one byte

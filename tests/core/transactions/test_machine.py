@@ -11,7 +11,7 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import CHAIN_START, seal
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.machine import Result, TransactionsMachine

@@ -10,7 +10,7 @@ from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
 from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
-from raftmq.node.backup.fixups import LogAppender, adapt, regrouped
+from raftmq.node.backup.restore_entries import LogAppender, adapt, regrouped
 from tests.core.consumer_groups.build import Log, joining, key
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
 

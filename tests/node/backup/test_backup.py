@@ -13,7 +13,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
 from raftmq.core.metadata.events import PartitionAssigned, PartitionsAdded, TopicDeleted
 from raftmq.core.metadata.users import AccessKeyMade, ClusterSecretSet, UserSet
 from raftmq.errors import NotReady
-from raftmq.node.backup.contents import check, open_backup
+from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.files import DamagedBackup, NoBackup, read_manifest
 from raftmq.node.backup.restoring import plan_restore
 from raftmq.node.controller.cluster_bootstrap import Formation

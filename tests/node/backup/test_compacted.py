@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.core.records.segment import SegmentRow
-from raftmq.node.backup.contents import check
+from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.files import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline import opened

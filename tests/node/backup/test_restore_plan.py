@@ -15,7 +15,7 @@ from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclar
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.topics import AlterTopic, TopicPolicy, alter_topic
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.job import in_stages
 from raftmq.node.backup.restore_plan import RestorePlan, plan
 from raftmq.settings import QueueSettings

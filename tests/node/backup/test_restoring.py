@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.node.backup import restoring
-from raftmq.node.backup.contents import check
+from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline import opened

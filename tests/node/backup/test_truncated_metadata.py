@@ -16,7 +16,7 @@ from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.core.raft.types import Membership, SnapshotMeta
 from raftmq.errors import PreconditionFailed, Unavailable
-from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
 from raftmq.node.backup.restoring import plan_restore
 from raftmq.node.interfaces import Anchor, SnapshotEntries, SnapshotHead

@@ -25,7 +25,6 @@ from raftmq.common.ids import (
 from raftmq.core.consumer_groups import commands as groups
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position, TopicPartition
-from raftmq.core.machines import new_machine
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.partition import commands
 from raftmq.core.partition.machine import PartitionMachine
@@ -35,7 +34,8 @@ from raftmq.core.partition.transactions import is_seen
 from raftmq.core.raft.types import EntryKind, Membership, SnapshotMeta
 from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
 from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.state_machine_factory import new_machine
 from raftmq.core.transactions import commands as transactions
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction

@@ -20,7 +20,7 @@ from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingC
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.coordinator.coordinator import Coordinator
@@ -28,7 +28,7 @@ from raftmq.node.interfaces import Store
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.v1 import (
     admin_pb2_grpc,
     broker_pb2,

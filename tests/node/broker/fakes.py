@@ -29,9 +29,9 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, f
 from raftmq.core.metadata.topics import GROUPS_TOPIC, AlterTopic, CreateTopic
 from raftmq.core.metadata.users import set_secret
 from raftmq.core.records.batch import CheckedBatch, PlainRecords, merge_records
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NoLeader, NotLeader, NotReady, RaftmqError, UnknownOperation
-from raftmq.node.controller.decisions import Decide
+from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.coordinator.transaction_ends import TransactionEnds

@@ -11,7 +11,7 @@ from raftmq.common.auth.callers import NODE
 from raftmq.common.ids import GroupId
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2

@@ -30,7 +30,7 @@ from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, Unknow
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.methods import full_name, services
 from raftmq.node.broker.group_admin import Lag
-from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import EVERY_NAME, ITSELF, LISTS, NEEDS, WAITING, Authorizer
 from raftmq.settings import QueueSettings

@@ -6,7 +6,7 @@ from google.protobuf.duration_pb2 import Duration
 from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, answer_within_ms
-from raftmq.node.broker.dispatch.fields import duration_ms
+from raftmq.node.broker.dispatch.request_validation import duration_ms
 from raftmq.v1.broker_pb2 import ProduceRequest
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import LeaseExpired
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
 from raftmq.node.replica.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2

@@ -10,7 +10,7 @@ import pytest
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.core.partition.queues import ops
 from raftmq.errors import ClusterTooOld, QueueFull
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues import groups
 from raftmq.node.replica.queues import lookahead, settings
 from raftmq.v1 import exchanges_pb2

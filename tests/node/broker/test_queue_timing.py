@@ -9,7 +9,7 @@ import pytest
 from raftmq.core.metadata.features import CLUSTER_VERSION, DUE_TIMES, supported
 from raftmq.core.partition import commands
 from raftmq.errors import ClusterTooOld, QueueFull
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues import admin
 from raftmq.node.replica.queues import settings
 from raftmq.settings import QueueSettings

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.replica.queues.lookahead import AHEAD
 from raftmq.node.replica.queues.single_active_worker import GONE_AFTER_S
 from raftmq.v1 import queue_pb2

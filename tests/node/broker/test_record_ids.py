@@ -11,7 +11,7 @@ import pytest
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker import produce
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 from tests.states import restarted

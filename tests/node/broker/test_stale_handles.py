@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.errors import LeaseExpired, UnknownTopic
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.node.replica.queues.lease_scope import LeaseScope

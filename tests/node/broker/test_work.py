@@ -15,7 +15,7 @@ from raftmq.common.ids import LogIndex, NodeId, Offset, Term
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import Status
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, QueueFull, ShuttingDown
-from raftmq.node.broker.queues import work
+from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.queues.receive import pack_token
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.queues.requests import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
@@ -152,16 +152,16 @@ async def test_bad_input_is_refused_before_anything_is_asked(
 async def test_those_that_wait_for_room_do_not_keep_the_verdicts_behind_them(nodes: list[Node], queues: Queues) -> None:
     """They may be what makes room."""
     call = await opened(nodes[0])
-    for number in range(work.PUBLISHED_MAX + 1):
+    for number in range(worker_stream.PUBLISHED_MAX + 1):
         await call.write(publish(number))
     told = await result(call)
-    assert (told.correlation_id, told.error.reason) == (work.PUBLISHED_MAX, "OVERLOADED")
+    assert (told.correlation_id, told.error.reason) == (worker_stream.PUBLISHED_MAX, "OVERLOADED")
     assert grpc_status.from_message(told.error).outcome is Outcome.NOT_APPLIED
     await call.write(ack(1_000))
     assert (await result(call)).correlation_id == 1_000
     queues.let_go.set()
-    numbers = sorted([(await result(call)).correlation_id for _ in range(work.PUBLISHED_MAX)])
-    assert numbers == list(range(work.PUBLISHED_MAX))
+    numbers = sorted([(await result(call)).correlation_id for _ in range(worker_stream.PUBLISHED_MAX)])
+    assert numbers == list(range(worker_stream.PUBLISHED_MAX))
     await call.write(publish(2_000))
     assert (await result(call)).HasField("receipt")
     call.cancel()
@@ -170,7 +170,7 @@ async def test_those_that_wait_for_room_do_not_keep_the_verdicts_behind_them(nod
 async def test_they_are_bounded_by_bytes_too(
     nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(work, "PUBLISHED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(worker_stream, "PUBLISHED_BYTES_MAX", 1_000)
     call = await opened(nodes[0])
     await call.write(publish(1, size=5_000))  # alone it may be larger
     await call.write(publish(2))

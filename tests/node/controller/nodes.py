@@ -12,7 +12,7 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.node.assembly import NodeCore
 from raftmq.node.controller.controller import Controller
 from raftmq.node.replica.replica import Replica
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.plan import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import Cut, NetworkConditions

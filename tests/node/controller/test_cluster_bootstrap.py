@@ -22,7 +22,7 @@ from raftmq.node.controller.cluster_bootstrap import (
     known_formation,
 )
 from raftmq.node.interfaces import StorageRefused
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 
 NAME, SEED = "letters", b"seed of letters"
 VOTERS = (NodeId(1), NodeId(2), NodeId(3))

@@ -15,7 +15,7 @@ from raftmq.errors import ClusterTooOld
 from raftmq.node import assembly
 from raftmq.node.controller import control_loop
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import admin_pb2, exchanges_pb2
 from tests.node.controller.nodes import Nodes, running
 

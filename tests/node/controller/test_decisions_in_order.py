@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.core.metadata import nodes, topics
 from raftmq.core.metadata.events import Event, TopicDeleted
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import (
     AlreadyExists,
     DeadlineExceeded,

@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.controller import reconciler
 from raftmq.node.controller.reconciler import Reconciler, retention
 from raftmq.node.replica import replication

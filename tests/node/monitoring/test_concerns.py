@@ -12,9 +12,9 @@ import pytest
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring import alerts, paging
-from raftmq.node.broker.monitoring.activity import progress
 from raftmq.node.broker.monitoring.queue_names import declared_name
-from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.node.broker.monitoring.rate_sampler import progress
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
 from tests.support.monitoring.explaining import snapshot

@@ -17,7 +17,7 @@ from raftmq.node.interfaces import BatchRow, PutNode, StorageError, StorageExhau
 from raftmq.node.replica.driver import Driver, DriverStats, SystemClock
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.rounds import PersistMark, ReadOrder, ReadResult, Round
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.storage.build import LogBuilder, put
 
 

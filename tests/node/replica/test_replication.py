@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.core.raft.messages import AppendEntries, AppendReply
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import Channel, Frame, PutEntries, PutState, WriteOp

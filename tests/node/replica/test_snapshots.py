@@ -12,7 +12,7 @@ from raftmq.core.raft.messages import RequestVote
 from raftmq.core.raft.types import EntryKind, HardState, Membership, Role
 from raftmq.core.records.entry import CorruptEntry
 from raftmq.core.records.membership import encode_membership
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.interfaces import Channel, DiskLevel, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart
 from raftmq.node.replica import membership
 from raftmq.node.replica.leader.append import Ack, Acks

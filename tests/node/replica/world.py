@@ -34,7 +34,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot, capture_snapshot
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 
 GROUP = GroupId(1)

@@ -14,7 +14,7 @@ from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StateKind, StorageError
 from raftmq.node.storage import keys
 from raftmq.node.storage.integrity_checks import decode_entry
-from raftmq.node.storage.rows import (
+from raftmq.node.storage.row_codec import (
     DiskIdentity,
     decode_identity,
     decode_offset,

@@ -12,12 +12,12 @@ from structlog.testing import capture_logs
 
 from raftmq.common.ids import NodeId, StoreId
 from raftmq.node.interfaces import PutReplica, StorageRefused
-from raftmq.node.storage import directory, opening
+from raftmq.node.storage import directory, open_directory
 from raftmq.node.storage.database import Database
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.tail_marker import read_marker
+from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
 from tests.support.storage.rocks_store import abandon
@@ -273,7 +273,7 @@ def crash(*_: object, **__: object) -> None:
 @pytest.mark.parametrize("step", ["Database", "read_replicas", "first_mark"])
 def test_a_first_open_that_was_cut_short_goes_on(path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(opening, step, crash)
+        patch.setattr(open_directory, step, crash)
         with pytest.raises(Crash):
             RocksStore(path, node=NODE)
     promised, _ = read_marker(path / "marker")

@@ -14,7 +14,7 @@ from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalle
 from raftmq.node.storage import resource_exhaustion
 from raftmq.node.storage.options import MIB, Tuning
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.tail_marker import Marker, read_marker
+from raftmq.node.storage.sync_checkpoint import Marker, read_marker
 from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all
 

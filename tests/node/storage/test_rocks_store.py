@@ -18,7 +18,7 @@ from raftmq.node.storage.database import Database
 from raftmq.node.storage.keys import Family, group_key, pair_key
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.rows import encode_replica
+from raftmq.node.storage.row_codec import encode_replica
 from tests.node.storage.build import (
     EVERYTHING,
     GENERATION,
@@ -131,7 +131,7 @@ def test_a_failed_sync_of_the_marker_is_final(path: Path) -> None:
     store.write([put_row(term=1)])
     store.sync()
     os.close(store._marker._descriptor)
-    with pytest.raises(StorageError, match="tail marker"):
+    with pytest.raises(StorageError, match="sync checkpoint"):
         store.settle()
     assert_dead(store)
     with pytest.raises(OSError, match="Bad file descriptor"):

@@ -12,10 +12,10 @@ import pytest
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
 from raftmq.node.interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
+from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, loss, next_boot, suspect
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.suspect_disks import UNKNOWN_GROUP, loss, next_boot, suspect
-from raftmq.node.storage.tail_marker import Marker, MarkerRecord, read_marker
+from raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord, read_marker
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
 from tests.support.storage.rocks_store import abandon
@@ -176,7 +176,7 @@ def test_the_marker_of_another_disk_is_no_marker(path: Path) -> None:
     _, mark = read_marker(path / "marker")
     Marker(path / "marker", StoreId(12345), mark).close()
     store = RocksStore(path, node=NODE)
-    assert store.suspect_reason == "the tail marker belongs to another disk"
+    assert store.suspect_reason == "the sync checkpoint belongs to another disk"
     assert_suspect(store.replicas(), TERM + 1)
     store.close()
 
@@ -249,7 +249,7 @@ def test_a_crash_between_the_suspect_rows_and_the_new_marker(
     used(path)
     damage(path)
 
-    dies_at("raftmq.node.storage.opening.Marker", path, monkeypatch)
+    dies_at("raftmq.node.storage.open_directory.Marker", path, monkeypatch)
     store = RocksStore(path, node=NODE)
     rows = store.replicas()
     assert rows or damage is delete_the_log

@@ -14,7 +14,7 @@ import pytest
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import HardState
 from raftmq.node.interfaces import Anchor, PutEntries, PutReplica, PutState, StateKind, StorageRefused
-from raftmq.node.storage import rows
+from raftmq.node.storage import row_codec as rows
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, pair_key
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore

@@ -14,7 +14,7 @@ from raftmq.core.records.entry import CHAIN_START, LogEntry
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import PutEntries, PutReplica, PutState, ReplicaRow, StateKind
 from raftmq.node.replica.replica_rows import trimmed_row
-from raftmq.node.storage import rows
+from raftmq.node.storage import row_codec
 from raftmq.node.storage.verify import verify
 from tests.node.storage.whole_disk import MEMBERS
 from tests.support.metadata.metadata_machine import entry
@@ -58,6 +58,6 @@ def test_lost_rows_of_the_metadata_are_found(tmp_path: Path, is_truncated: bool,
 
 def test_only_a_truncated_metadata_log_has_a_format_that_older_releases_refuse() -> None:
     truncated, _ = trimmed_row(ROW, entry(5, EntryKind.NOOP), Offset(0))
-    formats = [storage_pb2.ReplicaRow.FromString(rows.encode_replica(row)).format for row in (ROW, truncated)]
+    formats = [storage_pb2.ReplicaRow.FromString(row_codec.encode_replica(row)).format for row in (ROW, truncated)]
     assert formats == [1, 2]
-    assert rows.decode_replica(rows.encode_replica(truncated)) == truncated
+    assert row_codec.decode_replica(row_codec.encode_replica(truncated)) == truncated

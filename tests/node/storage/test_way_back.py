@@ -20,7 +20,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records import entry, membership
 from raftmq.internal.v1 import groups_pb2, peer_pb2, queues_pb2, storage_pb2
 from raftmq.node.interfaces import StateKind
-from raftmq.node.storage import rows, tail_marker
+from raftmq.node.storage import row_codec, sync_checkpoint
 from raftmq.node.storage.directory import _OURS
 from raftmq.node.storage.keys import Family
 from raftmq.v1 import types_pb2
@@ -138,9 +138,9 @@ def stored() -> Iterator[str]:
     yield f"format of entries = {entry.FORMAT}"
     yield f"format of events = {events.VERSION}"
     yield f"format of configurations = {membership.VERSION}"
-    yield f"format of replicas = {rows.REPLICA_FORMAT}"
-    yield f"format of stores = {rows.STORE_FORMAT}"
-    yield f"format of markers = {tail_marker._FORMAT}"
+    yield f"format of replicas = {row_codec.REPLICA_FORMAT}"
+    yield f"format of stores = {row_codec.STORE_FORMAT}"
+    yield f"format of markers = {sync_checkpoint._FORMAT}"
 
 
 def _fields(message: Descriptor) -> Iterator[str]:

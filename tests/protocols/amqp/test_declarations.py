@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftmq.core.metadata.checks import check_name
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.queue_groups import check_settings
+from raftmq.core.metadata.validation import check_name
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import (
     Declaration,

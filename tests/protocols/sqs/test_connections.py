@@ -9,7 +9,7 @@ from typing import Any
 
 from aiohttp import web
 
-from raftmq.node.net.fairness import Turnstile
+from raftmq.node.net.event_loop_fairness import Turnstile
 from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs.connections import Connection, HttpServer
 

@@ -16,7 +16,7 @@ from raftmq.core.records.batch import check_records
 from raftmq.core.records.header_seals import NO_SEALS
 from raftmq.protocols.sqs import attributes, fields, records
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
-from raftmq.protocols.sqs.label import Label, label_of
+from raftmq.protocols.sqs.stored_attributes import Label, label_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive

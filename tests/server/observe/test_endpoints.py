@@ -14,8 +14,8 @@ from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.server.observe.http import BODY_BYTES_MAX
-from raftmq.server.observe.node_parts import NodeParts
-from raftmq.server.observe.port import HttpPort
+from raftmq.server.observe.http_listener import HttpPort
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.testing.history.launcher import free_ports
 from tests.server.observe.asking import ask, get
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftmq.common.ids import NodeId
-from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restoring import plan_restore, restore_node
 from tests.node.backup.cluster import RESTORE_ID, config
 

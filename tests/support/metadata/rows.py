@@ -32,7 +32,7 @@ from raftmq.core.metadata.users import (
     UserDeleted,
     UserSet,
 )
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, registered, replica
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Metric
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 from tests.node.controller.nodes import Nodes
 
 

@@ -18,10 +18,10 @@ from raftmq.errors import NotReady
 from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.experiment import ClusterPlan
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults import probe
+from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.proxies import Toxic
-from raftmq.testing.chaos.roles import Roles
+from raftmq.testing.chaos.raft_roles import Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.workers import WorkerProcesses
 
@@ -231,9 +231,9 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
     with contextlib.suppress(ConnectionError):
         while data := await reader.read(65536):
             buffered += data
-            pings = buffered.count(probe.PING)
-            buffered = buffered.rpartition(probe.PING)[2] if pings else buffered
-            writer.write(probe.PONG * pings)
+            pings = buffered.count(proxy_probe.PING)
+            buffered = buffered.rpartition(proxy_probe.PING)[2] if pings else buffered
+            writer.write(proxy_probe.PONG * pings)
     writer.close()
     with contextlib.suppress(ConnectionError):
         await writer.wait_closed()

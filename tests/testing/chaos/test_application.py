@@ -13,8 +13,8 @@ import pytest
 from rich.console import Console
 
 from raftmq.testing.chaos import topology
-from raftmq.testing.chaos.application import processes
-from raftmq.testing.chaos.application.processes import ApplicationProcess, Environment
+from raftmq.testing.chaos.application import process_runner
+from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentError, load, parse
 from raftmq.testing.chaos.faults.base import until
 from raftmq.testing.chaos.faults.processes import stopped
@@ -201,7 +201,7 @@ async def test_signals_reach_the_children_and_a_killed_process_is_revived(enviro
 async def test_a_crash_is_final_unless_restarts_are_allowed(
     environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "RESTART_DELAY_S", 0)
+    monkeypatch.setattr(process_runner, "RESTART_DELAY_S", 0)
     for restart in (False, True):
         script = f"test -e {restart} || {{ touch {restart}; printf boom; exit 3; }}"
         worker = ApplicationProcess(f"worker.{restart}", ["sh", "-c", script], environment)

@@ -20,9 +20,9 @@ from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Occurrence, parse
+from raftmq.testing.chaos.fault_schema import Kill
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.plans import Kill
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
 from raftmq.testing.history.recording import Recorder

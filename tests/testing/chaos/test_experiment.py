@@ -10,8 +10,8 @@ import pytest
 from raftmq.config import parse as config_of
 from raftmq.testing.chaos import experiment, topology
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError, parse, schedule
+from raftmq.testing.chaos.fault_schema import Cut
 from raftmq.testing.chaos.faults import network
-from raftmq.testing.chaos.plans import Cut
 
 SHIPPED = sorted((Path(__file__).parents[3] / "chaos").glob("*.yml"))
 

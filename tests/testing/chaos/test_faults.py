@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftmq.testing.chaos.experiment import ClusterPlan
-from raftmq.testing.chaos.faults import network, probe
-from raftmq.testing.chaos.plans import Cut, Disturb
+from raftmq.testing.chaos.fault_schema import Cut, Disturb
+from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.proxies import BINARY_VARIABLE, HOLD, find_server, version_of, why_missing
 from raftmq.testing.chaos.topology import build
 from raftmq.testing.history.launcher import free_ports
@@ -142,34 +142,34 @@ async def served(answer: bytes, *, close: bool) -> AsyncIterator[int]:
 
 
 async def test_the_probe_sees_an_answer() -> None:
-    async with served(b"settings" + probe.PONG, close=False) as port:
-        seen = await probe.look(port, 5)
+    async with served(b"settings" + proxy_probe.PONG, close=False) as port:
+        seen = await proxy_probe.look(port, 5)
     assert (seen.connected, seen.pongs, seen.ended) == (True, 1, "")
     assert seen.answered_ms is not None
 
 
 async def test_the_probe_sees_a_black_hole() -> None:
     async with served(b"", close=False) as port:
-        seen = await probe.look(port, 0.2)
+        seen = await proxy_probe.look(port, 0.2)
     assert (seen.connected, seen.answered_ms, seen.ended) == (True, None, "")
 
 
 async def test_what_a_server_says_unasked_is_no_answer() -> None:
     async with served(b"settings", close=False) as port:
-        seen = await probe.look(port, 0.2)
+        seen = await proxy_probe.look(port, 0.2)
     assert (seen.bytes, seen.answered_ms) == (8, None)
 
 
 async def test_the_probe_sees_a_cut() -> None:
     async with served(b"he", close=True) as port:
-        seen = await probe.look(port, 5, pings=1)
+        seen = await proxy_probe.look(port, 5, pings=1)
     assert seen.bytes <= 2
     assert seen.ended in ("closed", "reset")
 
 
 async def test_the_probe_sees_a_refused_connection() -> None:
     (port,) = free_ports(1)
-    assert (await probe.look(port, 5)).ended == "refused"
+    assert (await proxy_probe.look(port, 5)).ended == "refused"
 
 
 @pytest.mark.parametrize(

@@ -12,11 +12,11 @@ import pytest
 from pydantic import TypeAdapter
 
 from raftmq.testing.chaos import disks, faults
+from raftmq.testing.chaos.fault_schema import FaultPlan
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
-from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, preloaded, processes
+from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, ld_preload, processes
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.node_faults import Order, Write
-from raftmq.testing.chaos.plans import FaultPlan
 from tests.testing.chaos import fake_arena
 
 PLAN: TypeAdapter[Any] = TypeAdapter(FaultPlan)
@@ -97,7 +97,7 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "_damage", lambda path, what: {})
     monkeypatch.setattr(shutil, "rmtree", lambda directory: None)
     for module, name in (
-        (base, "STOPS_SECONDS"), (preloaded, "STARTS_SECONDS"), (processes, "READY_SECONDS"),
+        (base, "STOPS_SECONDS"), (ld_preload, "STARTS_SECONDS"), (processes, "READY_SECONDS"),
         (crash_points, "WRITES_SECONDS"),
         (cluster, "REMOVED_SECONDS"), (cluster, "FETCHED_SECONDS"), (disk, "WRITES_SECONDS"),
     ):  # fmt: skip

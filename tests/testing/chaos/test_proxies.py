@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.testing.chaos.faults import probe
+from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic, why_missing
 from raftmq.testing.history.launcher import HOST, free_ports
 
@@ -72,5 +72,5 @@ async def test_what_was_held_for_a_connection_that_died_is_let_go(proxies: Proxi
 
 async def test_a_black_hole_carries_nothing(proxies: Proxies) -> None:
     await proxies.add([Toxic("echo", "timeout", "upstream", {"timeout": 0})])
-    seen = await probe.look(proxies.listen["echo"], 0.2)
+    seen = await proxy_probe.look(proxies.listen["echo"], 0.2)
     assert (seen.connected, seen.bytes) == (True, 0)

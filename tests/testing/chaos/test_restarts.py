@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import RollingRestart
 from raftmq.testing.chaos.faults.processes import RollingRestartFault, handed_over
-from raftmq.testing.chaos.plans import RollingRestart
 from tests.testing.chaos import fake_arena
 
 

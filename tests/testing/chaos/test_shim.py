@@ -45,7 +45,7 @@ def test_the_shim_slows_syncs(cells: Shim) -> None:
 
 
 def test_the_shim_slows_syncs_of_write_ahead_logs_alone(cells: Shim, tmp_path: Path) -> None:
-    """A node whose tail marker's sync is held writes nothing more, and a power cut would take nothing from it."""
+    """A node whose sync checkpoint's sync is held writes nothing more, and a power cut would take nothing from it."""
     cells[shim.SLOW_LOG_SYNC_US] = 1000
     code = "import os\nfor name in ('marker', '1.sst', '1.log'): os.fdatasync(os.open(name, os.O_WRONLY | os.O_CREAT))"
     run_with(cells, f"import os; os.chdir('{tmp_path}')\n{code}")

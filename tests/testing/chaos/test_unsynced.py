@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.storage.tail_marker import read_marker
+from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.shim.unsynced import Synced
@@ -136,7 +136,7 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abcd']
 def test_a_note_of_the_marker_that_was_not_settled_is_gone(cells: Shim, table: Synced, data: Path) -> None:
     code = (
         f"import sys; sys.path.insert(0, '{Path(__file__).parents[3]}')\n"
-        "from pathlib import Path\nfrom raftmq.node.storage.tail_marker import Marker, MarkerRecord\n"
+        "from pathlib import Path\nfrom raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord\n"
         f"m = Marker(Path('{data}/marker'), 7, MarkerRecord(1, 0, 0, 0))\n"
         "m.note(MarkerRecord(1, 5, 2, 1)); m.settle(); m.note(MarkerRecord(1, 9, 2, 1))"
     )

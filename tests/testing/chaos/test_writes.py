@@ -15,7 +15,7 @@ from raftmq.common.ids import Generation, LogIndex, StoreId, Term
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.node.interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
 from raftmq.node.replica import replica
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
 from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write

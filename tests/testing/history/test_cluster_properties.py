@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.testing.history.events import fault, final, machine, metadata, observe, poll, resources, run, send
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from raftmq.testing.chaos.experiment import DEFAULT_CHECKS
 from raftmq.testing.history import properties
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.findings import KEPT_MAX
 from raftmq.testing.history.properties.records import fingerprints
+from raftmq.testing.history.properties.recovery_limits import Bounds
 from raftmq.testing.history.properties.topics import HEARD_WITHIN_US
 from tests.testing.history.events import (
     Events,

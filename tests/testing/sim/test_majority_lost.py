@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, StoreId
 from raftmq.errors import RaftmqError
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.controller.nodes import Nodes, running
 
 TIMEOUT_MS = 10_000

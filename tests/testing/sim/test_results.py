@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 from raftmq.cli.commands import sim as command
 from raftmq.cli.main import build
-from raftmq.testing.sim import batch
-from raftmq.testing.sim.batch import Results, run_batch
+from raftmq.testing.sim import seed_runner
+from raftmq.testing.sim.seed_runner import Results, run_batch
 from raftmq.testing.sim.simulation import Result
 
 
@@ -49,13 +49,13 @@ def test_seeds_add_up_over_batches_and_none_counts_twice(file: Path) -> None:
 
 def test_whatever_takes_part_in_a_run_is_part_of_its_source() -> None:
     program = (
-        "import sys; from raftmq.testing.sim.batch import run_seed; run_seed(1);"
+        "import sys; from raftmq.testing.sim.seed_runner import run_seed; run_seed(1);"
         "print(*(one.__file__ for name, one in sys.modules.items() if name.partition('.')[0] == 'raftmq'), sep='\\n')"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     files = {Path(line) for line in done.stdout.splitlines()}
     assert len(files) > 100
-    assert files - set(batch.sources()) == set()
+    assert files - set(seed_runner.sources()) == set()
 
 
 def test_changed_code_starts_over(file: Path) -> None:
@@ -80,7 +80,7 @@ def test_a_failure_stays_one(file: Path) -> None:
 
 
 def test_what_is_done_is_written_meanwhile(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "WRITE_EVERY_S", 0.0)
+    monkeypatch.setattr(seed_runner, "WRITE_EVERY_S", 0.0)
     Results(file, "one").add(_result(4), 0.25)
     assert Results(file, "one").read().clean == {4}
 
@@ -157,7 +157,7 @@ def test_a_resumed_batch_tells_of_what_failed_before(file: Path, monkeypatch: py
 
 
 def test_processes_agree_with_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "SEEDS_A_PROCESS", 1)
+    monkeypatch.setattr(seed_runner, "SEEDS_A_PROCESS", 1)
     alone = {result.seed: result.digest for result, _ in run_batch(range(3), 1)}
     many = {result.seed: result.digest for result, _ in run_batch(range(3), 2)}
     assert alone == many

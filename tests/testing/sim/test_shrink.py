@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftmq.core.raft.core import Core
-from raftmq.testing.sim import batch as module
-from raftmq.testing.sim.batch import shrink
+from raftmq.testing.sim import seed_runner as module
 from raftmq.testing.sim.plan import Plan, draw
+from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
 
 SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)

@@ -12,7 +12,7 @@ from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.storage import memory
+from raftmq.node.storage import memory_store
 from raftmq.testing.sim.exhaustive import small_plan
 from raftmq.testing.sim.plan import Step
 from raftmq.testing.sim.simulation import Result, run_plan
@@ -65,7 +65,7 @@ def tell_older_terms(patch: Patch) -> None:
 
 def count_no_starts(patch: Patch) -> None:
     """A node's second start on a disk is its first again."""
-    patch.setattr(memory, "next_boot", lambda mark, boot: BootCount(1))
+    patch.setattr(memory_store, "next_boot", lambda mark, boot: BootCount(1))
 
 
 BUGS: list[tuple[Callable[[Patch], None], str]] = [

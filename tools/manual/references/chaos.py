@@ -11,10 +11,10 @@ from typing import Any, Literal, cast, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from raftmq.testing.chaos import experiment, plans
-from raftmq.testing.chaos.application.plan import ApplicationPlan, ProcessPlan, QueuePlan
+from raftmq.testing.chaos import experiment, fault_schema
+from raftmq.testing.chaos.application.schema import ApplicationPlan, ProcessPlan, QueuePlan
 from raftmq.testing.history import properties
-from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.recovery_limits import Bounds
 from tools.manual.markdown import escape, page, table
 
 PAGE = "reference/chaos.md"
@@ -42,8 +42,12 @@ def reference_page() -> str:
         brought = ", ".join(f"`{one}`" for one in experiment.properties_of(cast(Any, model)(workload=name)))
         blocks += [f"### Workload `{name}`", _prose(model.__doc__), _keys(model, {"workload"})]
         blocks.append(f"With its defaults, it adds the properties {brought}." if brought else "")
-    blocks += ["## Faults", "Every fault has these keys.", _keys(plans.Timed), "These are the keys of `repeat`."]
-    blocks += [_keys(plans.Repeat), "A fault with a `target` also has these keys.", _keys(plans.Targeted, _TIMING)]
+    blocks += ["## Faults", "Every fault has these keys.", _keys(fault_schema.Timed), "These are the keys of `repeat`."]
+    blocks += [
+        _keys(fault_schema.Repeat),
+        "A fault with a `target` also has these keys.",
+        _keys(fault_schema.Targeted, _TIMING),
+    ]
     for name, model in experiment.VARIANTS["faults"].items():
         blocks += [
             f"### Fault `{name}`",
@@ -57,7 +61,7 @@ def reference_page() -> str:
     return page([*blocks, "## Properties", table(("Property", "Default", "Statement"), rows)])
 
 
-_TIMING = set(plans.Timed.model_fields)
+_TIMING = set(fault_schema.Timed.model_fields)
 
 
 def _keys(model: type[BaseModel], without: Collection[str] = ()) -> str:

@@ -5,16 +5,16 @@ from __future__ import annotations
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench.calls import CallsBenchmark
 from raftmq.cli.commands.bench.common import DIRECTORY, DirectoryOption, SecondsOption, benchmark_command, measure_floor
 from raftmq.cli.commands.bench.consume import consume
 from raftmq.cli.commands.bench.end_to_end import end_to_end
 from raftmq.cli.commands.bench.failover import failover
-from raftmq.cli.commands.bench.idle import idle
+from raftmq.cli.commands.bench.idle_partitions import idle
 from raftmq.cli.commands.bench.latency import latency
 from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import restart
+from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.soak import soak
 from raftmq.cli.commands.bench.suite import everything
 from raftmq.cli.commands.bench.typical_app import plain

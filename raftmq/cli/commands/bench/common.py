@@ -14,9 +14,9 @@ from typing import Annotated, Any, get_type_hints
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench import floor
+from raftmq.cli.commands.bench import baseline
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster
-from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.durations import duration_option
@@ -143,7 +143,7 @@ def benchmark_command(
 
 async def measure_floor(directory: Path, seconds: float) -> Floors:
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
-    return await floor.measure(directory, seconds)
+    return await baseline.measure(directory, seconds)
 
 
 async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:

@@ -13,7 +13,7 @@ from typing import Any, cast
 import grpc.aio
 
 import raftmq
-from raftmq.cli.commands.bench.floor import OPTIONS
+from raftmq.cli.commands.bench.baseline import OPTIONS
 from raftmq.cli.commands.bench.workers import certificate
 from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.client import Client

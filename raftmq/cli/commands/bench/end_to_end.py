@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import (
     AcksOption,
@@ -20,8 +21,7 @@ from raftmq.cli.commands.bench.common import (
     SecondsOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import ConsumeLoad, ConsumeResults, ProduceResults, Setting
+from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ConsumeResults, ProduceResults, Setting
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.workers import working

@@ -12,10 +12,10 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import BatchOption, Benchmark, SizeOption
-from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import ProduceLoad, ProduceResults, Setting
+from raftmq.cli.commands.bench.load_generators import ProduceLoad, ProduceResults, Setting
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Worker, working
 from raftmq.client import Acks, TopicDescription

@@ -6,10 +6,10 @@ import os
 import time
 from dataclasses import dataclass, field
 
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster, counted
 from raftmq.cli.commands.bench.common import AcksOption, Benchmark, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import connect
-from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.cli.commands.produce import AcksName

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster, counted
 from raftmq.cli.commands.bench.common import (
     AcksOption,
@@ -16,8 +17,7 @@ from raftmq.cli.commands.bench.common import (
     SecondsOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import ProduceResults, Setting, together
+from raftmq.cli.commands.bench.load_generators import ProduceResults, Setting, together
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.produce import AcksName

@@ -13,11 +13,11 @@ import grpc.aio
 import typer
 
 from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster, counted
 from raftmq.cli.commands.bench.common import PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import dialled
-from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.load_generators import Setting
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.workers import Signals, run_all, working

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import (
     AcksOption,
@@ -18,8 +19,7 @@ from raftmq.cli.commands.bench.common import (
     ProducersOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.load_generators import Setting
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
 from raftmq.cli.commands.produce import AcksName

@@ -12,7 +12,6 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.commands.bench import markdown
-from raftmq.cli.commands.bench.calls import CallsBenchmark
 from raftmq.cli.commands.bench.common import (
     DIRECTORY,
     Benchmark,
@@ -26,12 +25,13 @@ from raftmq.cli.commands.bench.common import (
 from raftmq.cli.commands.bench.consume import consume
 from raftmq.cli.commands.bench.end_to_end import end_to_end
 from raftmq.cli.commands.bench.failover import Victim, failover
-from raftmq.cli.commands.bench.idle import idle
+from raftmq.cli.commands.bench.idle_partitions import idle
 from raftmq.cli.commands.bench.latency import latency
 from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.typical_app import plain
 from raftmq.cli.durations import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain

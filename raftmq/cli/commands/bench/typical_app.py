@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import raftmq
+from raftmq.cli.commands.bench.baseline import Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import Benchmark, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.common.frozen import frozen

@@ -28,7 +28,7 @@ from raftmq.cli.runtime import TLS_VARIABLE
 
 # Forking this process would copy locks held by gRPC's threads, so workers fork from a server that only imports.
 _CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload(["raftmq.cli.commands.bench.loads", "raftmq.cli.commands.bench.floor"])
+_CONTEXT.set_forkserver_preload(["raftmq.cli.commands.bench.load_generators", "raftmq.cli.commands.bench.baseline"])
 _TERMINATE_SECONDS = 5.0
 
 Outcome = TypeVar("Outcome", covariant=True)

@@ -18,7 +18,6 @@ from rich.text import Text
 
 from raftmq.common.frozen import frozen
 from raftmq.testing.history.history import FOREIGN, History, Replica
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.findings import Findings
 from raftmq.testing.history.properties.order import producer_order
 from raftmq.testing.history.properties.records import (
@@ -28,6 +27,7 @@ from raftmq.testing.history.properties.records import (
     offset_agreement,
     replicas_equal,
 )
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 SHOWN = 3
 """The number of violations that a failed check lists."""

@@ -38,7 +38,7 @@ from raftmq.core.partition.queues.commands import (
 )
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.batch import PRIORITY_MAX
-from raftmq.core.records.state import parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import queues_pb2
 
 

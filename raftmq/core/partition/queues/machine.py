@@ -22,7 +22,7 @@ from raftmq.core.partition.queues.invariants import check_group, check_numbers
 from raftmq.core.partition.queues.leases import Breaker
 from raftmq.core.partition.queues.records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueRetention
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 
 DUE_MAX = 5_000
 """The maximum number of time-driven changes that one entry applies, plus at most one lease, since every replica applies

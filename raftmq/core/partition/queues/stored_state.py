@@ -26,7 +26,7 @@ from raftmq.core.partition.queues.leases import Breaker, Lease, TokenBucket, to_
 from raftmq.core.partition.queues.offset_set import WIDTH
 from raftmq.core.partition.queues.records import HeldRecords, ProcessedKeys
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.internal.v1 import queues_pb2
 
 _GROUP_KEY = struct.Struct(">Q")

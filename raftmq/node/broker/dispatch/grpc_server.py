@@ -13,7 +13,7 @@ from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection as grpc_reflection
 
-from raftmq.node.broker.dispatch.advertised import AddressOf, with_addresses
+from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import Method, StreamMethod, services
 from raftmq.node.broker.security.identity import Client, Identification

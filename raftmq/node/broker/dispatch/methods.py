@@ -17,7 +17,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never
-from raftmq.node.broker.dispatch.fields import expect_named
+from raftmq.node.broker.dispatch.request_validation import expect_named
 from raftmq.v1 import (
     access_pb2,
     admin_pb2,

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.health.health import Snapshot, count, duration, findings
-from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.monitoring.group_diagnostics import name_sources
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern

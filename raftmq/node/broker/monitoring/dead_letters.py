@@ -19,8 +19,8 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimpl
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto

@@ -9,7 +9,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.dispatch.fields import expect_at_most
+from raftmq.node.broker.dispatch.request_validation import expect_at_most
 from raftmq.v1 import connections_pb2, monitoring_pb2
 
 ROWS, ROWS_MAX = 100, 1_000

@@ -15,14 +15,14 @@ from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import partition_for_key
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out, partial
-from raftmq.node.broker.dispatch.fields import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.dispatch.methods import MethodHandler, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import FETCH, unpack
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page

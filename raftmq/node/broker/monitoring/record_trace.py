@@ -34,7 +34,7 @@ from raftmq.core.partition.queues.group import OPEN_STATES, QueueGroup, RecordSt
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION, open_records
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.queues.peek import describe

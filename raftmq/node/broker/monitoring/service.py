@@ -16,7 +16,7 @@ from raftmq.common.health.health import Level, Snapshot
 from raftmq.common.ids import LogIndex, NodeId, Offset, QueueId
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -32,14 +32,14 @@ from raftmq.node.broker.monitoring import (
     record_trace,
     settings_schema,
 )
-from raftmq.node.broker.monitoring.activity import Activity, add_queue
-from raftmq.node.broker.monitoring.all_nodes import PART_MS, AllNodes
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
 from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
 from raftmq.node.broker.monitoring.queue_history import QueueLevels
 from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
+from raftmq.node.broker.monitoring.rate_sampler import Activity, add_queue
+from raftmq.node.broker.monitoring.scatter_gather import PART_MS, AllNodes
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.interfaces import Clock

@@ -24,8 +24,8 @@ from raftmq.errors import (
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
 from raftmq.node.broker.plans.draft import Draft, PlanContext, outdated

@@ -23,7 +23,8 @@ from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGro
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
-from raftmq.node.broker.dispatch.fields import (
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import (
     OFFSET_MAX,
     duration_ms,
     expect_at_most,
@@ -32,7 +33,6 @@ from raftmq.node.broker.dispatch.fields import (
     milliseconds,
     timestamp_ms,
 )
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader

@@ -10,8 +10,8 @@ from raftmq.core.metadata.features import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.fields import expect_named
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.request_validation import expect_named
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import queue_pb2

@@ -28,8 +28,8 @@ from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import MethodHandler
+from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.monitoring.queue_names import declared_name

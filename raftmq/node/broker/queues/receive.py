@@ -34,8 +34,8 @@ from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
-from raftmq.node.broker.dispatch.fields import duration_ms, expect_at_most, milliseconds
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most, milliseconds
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods

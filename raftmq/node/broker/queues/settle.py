@@ -28,8 +28,8 @@ from raftmq.core.records.column_decoder import check_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial
-from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout

@@ -16,7 +16,7 @@ from raftmq.common.frozen import frozen
 from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.quotas import client_of
 from raftmq.node.net.interceptor import Context
-from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile, current_listener
+from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tls_sniffing import origin
 
 _OWN = f"Bearer {PREFIX}"

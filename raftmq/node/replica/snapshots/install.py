@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Term
-from raftmq.core.machines import AnyMachine, new_machine
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
@@ -30,7 +29,8 @@ from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.membership import decode_membership
 from raftmq.core.records.segment import SegmentRow
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.state_machine_factory import AnyMachine, new_machine
 from raftmq.node.interfaces import (
     DiskLevel,
     PutEntries,

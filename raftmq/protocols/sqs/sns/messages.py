@@ -13,7 +13,7 @@ from typing import Any
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.sns import filters
-from raftmq.protocols.sqs.sns.labels import TopicLabel, bad
+from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad
 
 ATTRIBUTES_MAX = 100
 """SNS limits attributes only for raw delivery, to 10. This limit keeps a copy within the headers of a record."""

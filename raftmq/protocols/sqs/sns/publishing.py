@@ -32,12 +32,12 @@ from raftmq.protocols.sqs import fields, records, sending
 from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import Label
 from raftmq.protocols.sqs.session import Session
-from raftmq.protocols.sqs.sns.labels import BODY, bad, subscription_label, topic_arn, topic_label
+from raftmq.protocols.sqs.sns.exchange_mapping import BODY, bad, subscription_label, topic_arn, topic_label
 from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, message_of
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
 from raftmq.protocols.sqs.sns.topics import name_at, topic_named
+from raftmq.protocols.sqs.stored_attributes import Label
 from raftmq.settings import QueueSettings
 from raftmq.v1 import exchanges_pb2, types_pb2
 

@@ -19,7 +19,7 @@ from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in
 from raftmq.protocols.sqs.errors import shown
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.session import Session
-from raftmq.protocols.sqs.sns.labels import (
+from raftmq.protocols.sqs.sns.exchange_mapping import (
     SubscriptionLabel,
     bad,
     names_in,

@@ -15,8 +15,8 @@ from raftmq.protocols.sqs import fields
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, queue_in
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.session import Session
-from raftmq.protocols.sqs.sns import labels
-from raftmq.protocols.sqs.sns.labels import TopicLabel, bad, is_topic, names_in, topic_arn, topic_label
+from raftmq.protocols.sqs.sns import exchange_mapping
+from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad, is_topic, names_in, topic_arn, topic_label
 from raftmq.v1 import exchanges_pb2
 
 PAGE = 100
@@ -79,7 +79,7 @@ async def create_topic(session: Session, params: Json) -> Json:
     await session.catch_up()
     is_seen = session.sees(Resource.EXCHANGE, name)
     if not is_seen or name not in session.context.cluster.image.exchanges:
-        labels.check_name(name)
+        exchange_mapping.check_name(name)
         request = exchanges_pb2.DeclareExchangeRequest(
             name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_stored(session, wanted), brief=True
         )

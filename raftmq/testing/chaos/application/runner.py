@@ -11,9 +11,9 @@ from string import Template
 from typing import Any
 
 from raftmq.client import Client
-from raftmq.testing.chaos.application.plan import ApplicationPlan, arguments_of
-from raftmq.testing.chaos.application.processes import ApplicationProcess, Environment
-from raftmq.testing.chaos.application.progress import POLL_S, ProgressWatcher
+from raftmq.testing.chaos.application.consumer_progress import POLL_S, ProgressWatcher
+from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
+from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.history.recording import Recorder
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.testing.chaos.fault_schema import Die, FaultPlan
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import (
     application,
@@ -15,13 +16,12 @@ from raftmq.testing.chaos.faults import (
     cluster,
     crash_points,
     disk,
+    ld_preload,
     messages,
     network,
-    preloaded,
     processes,
 )
 from raftmq.testing.chaos.faults.base import Fault
-from raftmq.testing.chaos.plans import Die, FaultPlan
 
 _CLASSES: dict[str, type[Fault[Any]]] = {
     "kill": processes.KillFault,
@@ -31,15 +31,15 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "cut": network.CutFault,
     "disturb": network.DisturbFault,
     "messages": messages.MessagesFault,
-    "sync-error": preloaded.SyncErrorFault,
-    "slow-sync": preloaded.SlowSyncFault,
-    "read-error": preloaded.ReadErrorFault,
-    "slow-read": preloaded.SlowReadFault,
+    "sync-error": ld_preload.SyncErrorFault,
+    "slow-sync": ld_preload.SlowSyncFault,
+    "read-error": ld_preload.ReadErrorFault,
+    "slow-read": ld_preload.SlowReadFault,
     "die": crash_points.DieFault,
     "disk-full": disk.DiskFullFault,
     "power-cut": disk.PowerCutFault,
-    "clock-jump": preloaded.ClockJumpFault,
-    "clock-rate": preloaded.ClockRateFault,
+    "clock-jump": ld_preload.ClockJumpFault,
+    "clock-rate": ld_preload.ClockRateFault,
     "damage": disk.DamageFault,
     "twin": cluster.TwinFault,
     "leader-storm": cluster.LeaderStormFault,
@@ -55,7 +55,10 @@ _WITHOUT_PROXIES: dict[str, type[Fault[Any]]] = {
     "disturb": messages.LateFault,
     "outlive": cluster.LayeredOutliveFault,
 }
-_WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {"disk-full": preloaded.NoSpaceFault, "power-cut": disk.UnsyncedLossFault}
+_WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {
+    "disk-full": ld_preload.NoSpaceFault,
+    "power-cut": disk.UnsyncedLossFault,
+}
 
 
 def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from raftmq.testing.chaos.application.processes import ApplicationProcess
+from raftmq.testing.chaos.application.process_runner import ApplicationProcess
+from raftmq.testing.chaos.fault_schema import StrikeApplication
 from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.faults.clients import ClientProcessFault
-from raftmq.testing.chaos.plans import StrikeApplication
 from raftmq.testing.chaos.topology import link
 
 OUTPUT_SECONDS = 30.0

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import Targeted, Timed
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.fault_targets import NotAsPlanned as NotAsPlanned
-from raftmq.testing.chaos.plans import Targeted, Timed
-from raftmq.testing.chaos.roles import RoleProof
+from raftmq.testing.chaos.raft_roles import RoleProof
 
 PlanT = TypeVar("PlanT", bound=Timed)
 STOPS_SECONDS = 5.0

@@ -9,9 +9,9 @@ from abc import abstractmethod
 
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import shim
+from raftmq.testing.chaos.fault_schema import Die
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, Shimmed, until
 from raftmq.testing.chaos.node_faults import Count, Order, Write
-from raftmq.testing.chaos.plans import Die
 
 WRITES_SECONDS = 30.0
 """The time to wait for the write, which may first need an election, a snapshot or a move."""

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import disks, shim
+from raftmq.testing.chaos.fault_schema import Damage, DiskFull, PowerCut
 from raftmq.testing.chaos.faults.base import Fault, Mounted, NotAsPlanned, Shimmed, until
-from raftmq.testing.chaos.plans import Damage, DiskFull, PowerCut
 from raftmq.testing.chaos.shim.unsynced import Synced
 
 COMES_UP_SECONDS = 20.0
@@ -218,8 +218,8 @@ def _last_line(log: Path, word: str = "") -> str:
 HOLD_SECONDS = 30
 """Syncs of write-ahead logs are blocked until the kill, so that there is unsynced data when the power fails.
 
-Other syncs are not blocked: a node that waits for the sync of its tail marker, which is due after a moment of idleness,
-would write nothing to its log.
+Other syncs are not blocked: a node that waits for the sync of its sync checkpoint, which is due after a moment of
+idleness, would write nothing to its log.
 """
 WRITES_SECONDS = 5.0
 """A node under load writes many times a second."""

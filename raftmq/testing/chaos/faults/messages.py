@@ -7,11 +7,11 @@ toxiproxy-server. The proof is the counters of the layer in the nodes.
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import network
 from raftmq.testing.chaos.faults.base import Layered, PlanT, named
 from raftmq.testing.chaos.node_faults import Count, Order
-from raftmq.testing.chaos.plans import Cut, Disturb, Messages
 
 NOT_BY_MESSAGES = "only a proxy can do this: {why_no_proxies}"
 

@@ -14,10 +14,10 @@ from dataclasses import asdict
 from itertools import combinations, permutations, product
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import Cut, Disturb
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.faults import probe
+from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
-from raftmq.testing.chaos.plans import Cut, Disturb
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic
 from raftmq.testing.chaos.topology import link
 
@@ -147,12 +147,12 @@ def proxies_of(arena: RunContext) -> Proxies:
     return arena.proxies
 
 
-async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, probe.Seen]:
+async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, proxy_probe.Seen]:
     """Return the port and probe result of the first proxy whose node responds, or else of the last proxy."""
-    port, seen = 0, probe.Seen()
+    port, seen = 0, proxy_probe.Seen()
     for name in dict.fromkeys(names):
         port = proxies_of(arena).listen[name]
-        seen = await probe.look(port, LOOK_SECONDS, pings=pings, tls=arena.topology.tls)
+        seen = await proxy_probe.look(port, LOOK_SECONDS, pings=pings, tls=arena.topology.tls)
         if seen.answered_ms is not None:
             break
     return port, seen
@@ -169,7 +169,7 @@ def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
 class CutFault(Proxied[Cut]):
     _toxics: tuple[Toxic, ...] = ()
     _disabled: tuple[str, ...] = ()
-    _held: asyncio.Task[probe.Seen] | None = None
+    _held: asyncio.Task[proxy_probe.Seen] | None = None
 
     @property
     def title(self) -> str:
@@ -192,10 +192,10 @@ class CutFault(Proxied[Cut]):
             self._toxics = owned(_on_all_protocols(self.arena, cutting(self.plan, target, peers)))
             await proxies.add(self._toxics)
         self.confirm_role()
-        during = await probe.look(port, LOOK_SECONDS, tls=tls)
+        during = await proxy_probe.look(port, LOOK_SECONDS, tls=tls)
         met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
         if self.plan.manner == "hold":
-            self._held = asyncio.create_task(probe.look(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls))
+            self._held = asyncio.create_task(proxy_probe.look(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls))
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and met
 
@@ -227,7 +227,7 @@ class DisturbFault(Proxied[Disturb]):
         port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=PINGS)
         await proxies.add(self._toxics)
         self.confirm_role()
-        during = await probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
+        during = await proxy_probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
         present = await proxies.present(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
         self.proof.fired = bool(present) and before.answered_ms is not None and self._met(before, during)
@@ -236,15 +236,15 @@ class DisturbFault(Proxied[Disturb]):
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
         tls = self.arena.topology.tls
         port, _ = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
-        before = await probe.closing_ms(port, LOOK_SECONDS, tls=tls)
+        before = await proxy_probe.closing_ms(port, LOOK_SECONDS, tls=tls)
         await proxies.add(self._toxics)
         self.confirm_role()
         delay_ms = self.plan.attributes.get("delay", 0)
-        during = await probe.closing_ms(port, LOOK_SECONDS + delay_ms / 1000, tls=tls)
+        during = await proxy_probe.closing_ms(port, LOOK_SECONDS + delay_ms / 1000, tls=tls)
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
-    def _met(self, before: probe.Seen, during: probe.Seen) -> bool:
+    def _met(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
         """Return whether a probe of the link shows the effect that this type of toxic should have."""
         attributes = self.plan.attributes
         match self.plan.toxic:

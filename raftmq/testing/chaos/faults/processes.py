@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, until
-from raftmq.testing.chaos.plans import Kill, Pause, RollingRestart, Starve
 
 
 class KillFault(Fault[Kill]):

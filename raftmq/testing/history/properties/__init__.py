@@ -16,17 +16,17 @@ from raftmq.testing.history.properties import (
     availability,
     elections,
     groups,
-    growth,
     liveness,
-    nodes,
+    node_metadata,
     order,
     queues,
     records,
+    resource_leaks,
     topics,
     transactions,
 )
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 
 @frozen
@@ -38,23 +38,60 @@ class Check:
 
 
 _PROPERTIES: tuple[Callable[..., Findings], ...] = (
-    records.offset_agreement, records.no_duplicate, records.no_lost_write, records.delivered, records.no_phantom,
-    order.real_time_order, order.producer_order, order.fencing, order.poll_order, records.no_dirty_read,
-    order.latest_offset, order.epoch_order, records.batch_atomicity, order.log_start, records.replicas_equal,
-    nodes.metadata_versions, topics.topics, nodes.assignments, nodes.incarnations, nodes.resources,
-    queues.queue_tokens, queues.queue_no_redelivery, queues.queue_no_vanish, queues.queue_attempts,
-    queues.queue_leases, queues.queue_counts, queues.queue_key_order, queues.queue_effectively_once,
+    records.offset_agreement,
+    records.no_duplicate,
+    records.no_lost_write,
+    records.delivered,
+    records.no_phantom,
+    order.real_time_order,
+    order.producer_order,
+    order.fencing,
+    order.poll_order,
+    records.no_dirty_read,
+    order.latest_offset,
+    order.epoch_order,
+    records.batch_atomicity,
+    order.log_start,
+    records.replicas_equal,
+    node_metadata.metadata_versions,
+    topics.topics,
+    node_metadata.assignments,
+    node_metadata.incarnations,
+    node_metadata.resources,
+    queues.queue_tokens,
+    queues.queue_no_redelivery,
+    queues.queue_no_vanish,
+    queues.queue_attempts,
+    queues.queue_leases,
+    queues.queue_counts,
+    queues.queue_key_order,
+    queues.queue_effectively_once,
     queues.queue_schedule,
-    groups.group_offsets, groups.group_progress, groups.group_fencing, groups.group_owners, groups.group_delivered,
-    transactions.transaction_atomicity, growth.growth,
-    application.application_runs, application.application_queues, application.application_groups,
-    application.application_resumes, application.application_check,
-    availability.availability, elections.elections, liveness.liveness,
-)  # fmt: skip
+    groups.group_offsets,
+    groups.group_progress,
+    groups.group_fencing,
+    groups.group_owners,
+    groups.group_delivered,
+    transactions.transaction_atomicity,
+    resource_leaks.growth,
+    application.application_runs,
+    application.application_queues,
+    application.application_groups,
+    application.application_resumes,
+    application.application_check,
+    availability.availability,
+    elections.elections,
+    liveness.liveness,
+)
 _BOUNDED = (
-    records.no_lost_write, records.no_dirty_read, order.log_start, availability.availability, elections.elections,
-    liveness.liveness, application.application_resumes,
-)  # fmt: skip
+    records.no_lost_write,
+    records.no_dirty_read,
+    order.log_start,
+    availability.availability,
+    elections.elections,
+    liveness.liveness,
+    application.application_resumes,
+)
 """Properties that also depend on the experiment's bounds."""
 
 

@@ -6,8 +6,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from raftmq.testing.history.history import NEVER, History, ProcessEvent, Progress
-from raftmq.testing.history.properties.bounds import Bounds, judge_time
 from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 
 def application_runs(history: History) -> Findings:

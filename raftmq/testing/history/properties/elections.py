@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftmq.testing.history.history import History
-from raftmq.testing.history.properties.bounds import STALLS_COUNT, Bounds
 from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds
 
 GRACE_PERIOD_US = 1_000_000
 """A stall of the machine up to this long before the last report of a leader may be the cause of the next election."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftmq.testing.history.history import NEVER, History, Outcome
 from raftmq.testing.history.properties import latency
-from raftmq.testing.history.properties.bounds import Bounds, judge_time
 from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 NOISE_MS = 250.0
 """Latencies up to this may come from a disk that other programs use as well. An unhealthy cluster is slower."""

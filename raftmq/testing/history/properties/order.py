@@ -6,8 +6,8 @@ import heapq
 from collections.abc import Iterator
 
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 
 def real_time_order(history: History) -> Findings:

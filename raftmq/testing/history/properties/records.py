@@ -9,8 +9,8 @@ from hashlib import blake2b
 from itertools import groupby
 
 from raftmq.testing.history.history import NEVER, History, Outcome, Replica
-from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.recovery_limits import Bounds
 
 _NOTHING = -2
 _AHEAD_MAX = 1_000_000

@@ -10,7 +10,7 @@ from raftmq.core.raft.forced_reconfiguration import era
 from raftmq.core.raft.membership import halves
 from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply
 from raftmq.core.raft.types import Membership, Role
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from raftmq.testing.sim.invariants.base import Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 

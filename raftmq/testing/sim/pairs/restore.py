@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from raftmq.common.ids import LogIndex, NodeId
-from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restoring import fill, plan_restore
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.plan import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import NetworkConditions

@@ -31,7 +31,7 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
-from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.world.loop import Handle
 from raftmq.testing.sim.world.process import between
 

@@ -29,7 +29,7 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.replica_rows import may_rebuild
 from raftmq.node.replica.snapshots.install import SnapshotFetch
-from raftmq.node.storage.memory import Disk, MemoryStore
+from raftmq.node.storage.memory_store import Disk, MemoryStore
 from raftmq.protocols.assembly import FrontEnds
 from raftmq.protocols.listener import FrontEnd
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver

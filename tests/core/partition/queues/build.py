@@ -32,7 +32,7 @@ from raftmq.core.partition.queues.group import OPEN_STATES, TRANSITIONS, Now, Qu
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_end
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from tests.states import restarted
 from tests.support.partition.partition_machine import LogBuilder
 

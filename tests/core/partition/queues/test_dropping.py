@@ -9,7 +9,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import DeliveryOptions, Drop, Overflowed, QueueCommand, SettleKind
 from raftmq.core.partition.queues.group import QueueCounter
 from raftmq.core.partition.queues.settings import RULES, Ordering, QueueSettings
-from raftmq.core.records.state import PoisonEntry, StateKind
+from raftmq.core.records.state_machine import PoisonEntry, StateKind
 from raftmq.internal.v1 import queues_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 

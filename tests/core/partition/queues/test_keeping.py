@@ -30,7 +30,7 @@ from raftmq.core.partition.queues.group import Now, QueueCounter
 from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.machine import Bounds, Queues
 from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
-from raftmq.core.records.state import StateKind
+from raftmq.core.records.state_machine import StateKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
 SETTINGS = QueueSettings(lease_ms=1000)

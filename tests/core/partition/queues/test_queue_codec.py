@@ -27,7 +27,7 @@ from raftmq.core.partition.queues.commands import (
 from raftmq.core.partition.queues.leases import RESERVED, Lease
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.settings import RULES, QueueSettings
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2, storage_pb2
 from tests.support.partition.queue_codec import GROUP, OPS, SECRET
 

@@ -12,7 +12,7 @@ from raftmq.core.partition.queues.commands import QueueCommand, Resume, Settle, 
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.batch import VERDICTS_VERSION, merge_header
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2
 from raftmq.v1 import types_pb2
 from tests.core.partition.queues.build import GROUP, SECRET, Partition

@@ -15,9 +15,9 @@ from collections.abc import Iterable
 from pydantic import BaseModel
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.fault_schema import Role
 from raftmq.testing.chaos.log_tail import LogTail
 from raftmq.testing.chaos.observer import Observer
-from raftmq.testing.chaos.plans import Role
 from raftmq.testing.history.launcher import Processes
 
 CONTROLLER = "/0"

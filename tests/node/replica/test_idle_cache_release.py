@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from raftmq.node.interfaces import StorageError
-from raftmq.node.replica.idle_memory import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
+from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
 
 
 class Held:
@@ -63,7 +63,7 @@ async def test_a_broken_disk_is_reported() -> None:
 
 THREADS = """
 import threading
-from raftmq.node.replica.idle_memory import trim_allocator, use_one_arena
+from raftmq.node.replica.idle_cache_release import trim_allocator, use_one_arena
 from raftmq.node.replica.resource_limits import resident_bytes
 
 def work():

@@ -19,7 +19,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.shared_queues import AMQP
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, QueueGroup, RecordState
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.group_admin import Lag
@@ -27,7 +27,7 @@ from raftmq.node.broker.monitoring.alerts import note
 from raftmq.node.broker.monitoring.group_diagnostics import BEHIND_MS, is_stuck
 from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, History
 from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
-from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.node.controller.controller import Controller
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.interfaces import Clock

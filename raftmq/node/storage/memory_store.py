@@ -3,7 +3,7 @@
 The caller decides the effect of a power failure. ``crash`` discards unsynced writes, except for a prefix of whole
 batches that the operating system may already have written. On request it also discards synced batches, to simulate a
 disk that ignores fsync or a truncated write-ahead log. ``reopen`` simulates the next start of the process. The
-identity, boot count, tail marker and suspect flags use the same code as RocksStore.
+identity, boot count, sync checkpoint and suspect flags use the same code as RocksStore.
 
 The state is an image plus a journal of the batches after it; ``_image`` is what reads see, ``Disk.base`` lags behind by
 the journal. Entries are immutable and shared, so that both together cost little more than one.
@@ -39,9 +39,9 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.storage.integrity_checks import checked, decode_entry
 from raftmq.node.storage.keys import node_key
-from raftmq.node.storage.rows import DiskIdentity
-from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspect
-from raftmq.node.storage.tail_marker import MarkerRecord
+from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.row_codec import DiskIdentity
+from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 
 @dataclass(slots=True)
@@ -314,7 +314,7 @@ class MemoryStore:
 
     @property
     def unmarked(self) -> int:
-        """Number of synced batches that are newer than the tail marker. Their loss cannot be detected."""
+        """Number of synced batches that are newer than the sync checkpoint. Their loss cannot be detected."""
         disk = self._disk
         return disk.sequence - (len(disk.journal) - disk.synced) - disk.mark.sequence
 
@@ -455,7 +455,7 @@ class MemoryStore:
             self._fail("a write failed")
 
     def sync(self) -> None:
-        """Make all writes durable, together with the tail marker of the previous sync."""
+        """Make all writes durable, together with the sync checkpoint of the previous sync."""
         self._check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):

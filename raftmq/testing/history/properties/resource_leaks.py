@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftmq.testing.history.history import History, Usage
 from raftmq.testing.history.properties.findings import Findings
-from raftmq.testing.history.properties.nodes import ALLOWED_INCREASE
+from raftmq.testing.history.properties.node_metadata import ALLOWED_INCREASE
 
 SAMPLES_MIN = 12
 DISK_BYTES, DISK_BYTES_PER_RECORD = 256 << 20, 2 << 10

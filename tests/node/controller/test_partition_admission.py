@@ -11,7 +11,7 @@ from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId, StoreId
 from raftmq.core.metadata.events import PartitionAssigned, TopicCreated
 from raftmq.core.metadata.image import Load
 from raftmq.errors import PreconditionFailed
-from raftmq.node.controller.capacity import LARGE, Capacity
+from raftmq.node.controller.partition_admission import LARGE, Capacity
 from raftmq.settings import TopicSettings
 
 NODES = [NodeId(1), NodeId(2), NodeId(3)]

@@ -1,4 +1,4 @@
-"""The tail marker: a small file beside the database that records how much of it was synced.
+"""The sync checkpoint: a small file beside the database that records how much of it was synced.
 
 RocksDB cannot detect a truncated write-ahead log. A log that has a flipped bit in its middle, was cut at a record
 boundary or was deleted opens without an error, although synced writes are missing. A voter that lost such writes could
@@ -33,14 +33,14 @@ _FORMAT = 1
 
 
 class MarkerLost(Exception):
-    """The tail marker file, which records how much of the database was synced, is missing or unreadable. The message
-    says why."""
+    """The sync checkpoint file, which records how much of the database was synced, is missing or unreadable. The
+    message says why."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class MarkerRecord:
-    """One record (mark) in the tail marker file, which says how much of the database was synced. The marks of one disk
-    are ordered, and a later one compares as greater.
+    """One record (mark) in the sync checkpoint file, which says how much of the database was synced. The marks of one
+    disk are ordered, and a later one compares as greater.
 
     ``groups`` is one more than the highest group that ever had a replica on this disk, or 0 if there was none.
     """
@@ -65,7 +65,7 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 
 
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
-    """Decode one slot of the tail marker file. Raises MarkerLost if it does not start with an intact mark."""
+    """Decode one slot of the sync checkpoint file. Raises MarkerLost if it does not start with an intact mark."""
     if len(slot) < _SLOT.size + _CRC.size:
         raise MarkerLost(f"a marker file slot of {len(slot)} bytes is too short")
     body = slot[: _SLOT.size]
@@ -84,7 +84,7 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
     except OSError as error:
         if is_shortage(error):
             raise
-        raise MarkerLost(f"the tail marker cannot be read: {error.strerror}") from error
+        raise MarkerLost(f"the sync checkpoint cannot be read: {error.strerror}") from error
     found: list[tuple[MarkerRecord, StoreId]] = []
     problems: list[str] = []
     for at in (0, SLOT_BYTES):
@@ -95,7 +95,7 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
         else:
             found.append((mark, store))
     if not found:
-        raise MarkerLost(f"the tail marker is damaged: {problems[0]}")
+        raise MarkerLost(f"the sync checkpoint is damaged: {problems[0]}")
     mark, store = max(found)
     return store, mark
 

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, cast
 
+from raftmq.client._net.callbacks import ThreadedCallback, is_async
 from raftmq.client._net.event_loop import is_cancelled
-from raftmq.client._net.functions import ThreadedCallback, is_async
 from raftmq.client._queue.leases import Delivery
 from raftmq.client._queue.settling import SettleCallback, SettleResult
 from raftmq.client.queue_message import QueueMessage

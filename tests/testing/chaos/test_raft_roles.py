@@ -13,10 +13,10 @@ from pydantic import TypeAdapter
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import fault_targets, faults, topology
 from raftmq.testing.chaos.experiment import ClusterPlan, parse
+from raftmq.testing.chaos.fault_schema import FaultPlan, Kill
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
-from raftmq.testing.chaos.faults import network, probe
-from raftmq.testing.chaos.plans import FaultPlan, Kill
-from raftmq.testing.chaos.roles import RoleProof, Roles
+from raftmq.testing.chaos.faults import network, proxy_probe
+from raftmq.testing.chaos.raft_roles import RoleProof, Roles
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.recording import of
 from tests.support.chaos.verdict import FIRED, TEXT
@@ -189,9 +189,9 @@ async def test_an_election_during_the_first_probe_is_noticed(
 ) -> None:
     async with fake_arena.arena(tmp_path) as (world, _):
 
-        async def elect(*_arguments: Any, **_named: Any) -> tuple[int, probe.Seen]:
+        async def elect(*_arguments: Any, **_named: Any) -> tuple[int, proxy_probe.Seen]:
             world.processes.log_file(NodeId(2)).write_text("event='leadership began' group=1 term=2\n")
-            return world.proxies.listen["1-2"], probe.Seen()  # type: ignore[union-attr]
+            return world.proxies.listen["1-2"], proxy_probe.Seen()  # type: ignore[union-attr]
 
         monkeypatch.setattr(network, "answering", elect)
         checked = TypeAdapter(FaultPlan).validate_python(plan | {"at": 1})

@@ -11,12 +11,12 @@ from pathlib import Path
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.machines import LogMachine, new_machine
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
-from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.core.records.state_machine import PoisonEntry, TopicKind
+from raftmq.core.state_machine_factory import LogMachine, new_machine
 from raftmq.node.backup.files import (
     DamagedBackup,
     FileEntry,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Unpack, overload
 
-from raftmq.client._blocking.parts import Facade, waited
+from raftmq.client._blocking.admin_wrappers import Facade, waited
 from raftmq.client._net.event_loop import LoopThread, Waited
 from raftmq.client.client import Client
 from raftmq.client.table import Changes, K, Table, TableOptions, V

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
 from raftmq.node.broker.dispatch.client_activity import ConsumerState
-from raftmq.protocols.activity import TransportActivity
 from raftmq.protocols.amqp.channel import Channel
 from raftmq.protocols.amqp.consuming import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.protocols.amqp.fields import Table
 from raftmq.protocols.amqp.queue import Queue
 from raftmq.protocols.amqp.queue_registry import redacted
+from raftmq.protocols.connection_stats import TransportActivity
 
 
 class AmqpActivity(TransportActivity):

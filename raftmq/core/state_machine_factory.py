@@ -6,7 +6,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.state import TopicKind
+from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.transactions.machine import TransactionsMachine
 
 LogMachine = PartitionMachine | GroupsMachine | TransactionsMachine

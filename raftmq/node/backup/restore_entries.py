@@ -14,11 +14,11 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, Term
 from raftmq.core.consumer_groups import commands as groups
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.machines import LogMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_end
 from raftmq.core.records.entry import LogEntry, seal
+from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions import commands as transactions
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, State

@@ -6,7 +6,7 @@ open resumes where this one stopped. From the first step on, a missing marker or
 directory.
 
 Every open raises the boot count in the identity row, and flushes that row out of the write-ahead log, so that losing
-the log cannot lose the identity. suspect_disks.py describes what happens if the disk has lost synced writes.
+the log cannot lose the identity. lost_write_detection.py handles a disk that has lost synced writes.
 
 ``found`` prepares an empty directory with a given store id. Otherwise the first open picks a random one.
 """
@@ -24,8 +24,9 @@ from raftmq.node.interfaces import ReplicaRow, StorageError, StorageRefused
 from raftmq.node.storage.database import Database
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
+from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
 from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rows import (
+from raftmq.node.storage.row_codec import (
     DiskIdentity,
     UnknownFormat,
     decode_identity,
@@ -33,8 +34,7 @@ from raftmq.node.storage.rows import (
     encode_identity,
     encode_replica,
 )
-from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspect
-from raftmq.node.storage.tail_marker import Marker, MarkerLost, MarkerRecord, read_marker
+from raftmq.node.storage.sync_checkpoint import Marker, MarkerLost, MarkerRecord, read_marker
 
 FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
 """The mark of a directory whose first open has not completed."""
@@ -56,7 +56,8 @@ class OpenedDirectory:
 
 @frozen
 class _Found:
-    """The content of the tail marker file at open. If ``mark`` is None, ``problem`` says why it could not be read."""
+    """The content of the sync checkpoint file at open. If ``mark`` is None, ``problem`` says why it could not be
+    read."""
 
     store_id: StoreId
     mark: MarkerRecord | None
@@ -107,7 +108,7 @@ def _find(directory: DataDirectory) -> _Found:
     except MarkerLost as problem:
         found = _Found(StoreId(0), None, str(problem))
     if found.mark != FOUNDING and not directory.has_database:
-        raise StorageRefused(f"{directory.path} has a tail marker but no database. {_START_OVER}")
+        raise StorageRefused(f"{directory.path} has a sync checkpoint but no database. {_START_OVER}")
     return found
 
 
@@ -170,7 +171,7 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
 def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, found: _Found) -> OpenedDirectory:
     mark, problem = found.mark, found.problem
     if mark is not None and found.store_id != before.store_id:
-        mark, problem = None, "the tail marker belongs to another disk"
+        mark, problem = None, "the sync checkpoint belongs to another disk"
     if mark is not None:
         problem = loss(mark, before.boot_count, database.sequence)
     rows = _promises(database, directory, before)

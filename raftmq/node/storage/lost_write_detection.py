@@ -25,8 +25,8 @@ from raftmq.common.ids import BootCount, GroupId, Term
 from raftmq.core.raft.types import HardState
 from raftmq.node.interfaces import LostTail, ReplicaRow
 from raftmq.node.storage.keys import GENERATION_MAX
-from raftmq.node.storage.rows import DiskIdentity
-from raftmq.node.storage.tail_marker import MarkerRecord
+from raftmq.node.storage.row_codec import DiskIdentity
+from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 """Means that any group may have been lost, because the marker that would bound them is lost too."""
@@ -35,9 +35,9 @@ UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
     """Return why a database at `boot_count` and `sequence` has lost synced writes, or None if it has not."""
     if mark.boot_count > boot_count:
-        return f"the tail marker was written in boot {mark.boot_count}, but the database is at boot {boot_count}"
+        return f"the sync checkpoint was written in boot {mark.boot_count}, but the database is at boot {boot_count}"
     if mark.sequence > sequence:
-        return f"the tail marker records {mark.sequence} synced writes, but the database holds {sequence}"
+        return f"the sync checkpoint records {mark.sequence} synced writes, but the database holds {sequence}"
     return None
 
 
@@ -82,7 +82,8 @@ def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
 def first_mark(
     disk: DiskIdentity, mark: MarkerRecord | None, rows: Sequence[ReplicaRow], sequence: int
 ) -> MarkerRecord:
-    """Return the first tail marker record after opening the disk, to be written once the opening batch is synced."""
+    """Return the first sync checkpoint record after opening the disk, to be written once the opening batch is
+    synced."""
     terms = [row.hard_state.term for row in rows]
     groups = [row.group + 1 for row in rows]
     if mark is not None:

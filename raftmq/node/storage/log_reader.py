@@ -23,7 +23,7 @@ from raftmq.node.storage.keys import (
     state_suffix,
     value_number,
 )
-from raftmq.node.storage.rows import OffsetRow, decode_offset
+from raftmq.node.storage.row_codec import OffsetRow, decode_offset
 
 T = TypeVar("T")
 

@@ -18,11 +18,11 @@ import typer
 
 import raftmq
 from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.baseline import MANY, Floors
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import AcksOption, PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import connect, dialled
-from raftmq.cli.commands.bench.floor import MANY, Floors
-from raftmq.cli.commands.bench.loads import ProduceResults, together
+from raftmq.cli.commands.bench.load_generators import ProduceResults, together
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.cli.commands.produce import AcksName

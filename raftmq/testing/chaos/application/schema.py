@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.sqs import attributes
-from raftmq.testing.chaos.plans import Model, Seconds
+from raftmq.testing.chaos.fault_schema import Model, Seconds
 
 
 def arguments_of(command: str | list[str]) -> list[str]:

@@ -23,7 +23,7 @@ from raftmq.common.ids import (
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.core.records.entry import CHAIN_BYTES, CorruptEntry, LogEntry, crc32c
 from raftmq.core.records.membership import membership_from_proto, membership_to_proto
-from raftmq.core.records.state import TopicKind, parse_strictly
+from raftmq.core.records.state_machine import TopicKind, parse_strictly
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StorageError
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
-from raftmq.node.storage.tail_marker import (
+from raftmq.node.storage.sync_checkpoint import (
     SLOT_BYTES,
     Marker,
     MarkerLost,

@@ -9,7 +9,7 @@ from functools import partial
 
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos.application.plan import ApplicationPlan, QueuePlan
+from raftmq.testing.chaos.application.schema import ApplicationPlan, QueuePlan
 from raftmq.testing.history.recording import Recorder
 
 POLL_S = 0.25

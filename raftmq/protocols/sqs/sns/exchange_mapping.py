@@ -27,9 +27,9 @@ from raftmq.protocols.sqs.attributes import (
 )
 from raftmq.protocols.sqs.errors import SqsError, shown
 from raftmq.protocols.sqs.fields import json_object
-from raftmq.protocols.sqs.label import MESSAGE_BYTES_MAX
 from raftmq.protocols.sqs.records import as_uuid
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
+from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX
 
 BODY, ATTRIBUTES = "MessageBody", "MessageAttributes"
 DISPLAY_NAME_MAX = 100

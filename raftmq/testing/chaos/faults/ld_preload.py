@@ -13,9 +13,9 @@ from typing import ClassVar, TypeVar
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import shim
+from raftmq.testing.chaos.fault_schema import ClockJump, ClockRate, DiskFull, ReadError, SlowRead, SlowSync, SyncError
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import NotAsPlanned, PlanT, Shimmed, until
-from raftmq.testing.chaos.plans import ClockJump, ClockRate, DiskFull, ReadError, SlowRead, SlowSync, SyncError
 
 
 class SyncErrorFault(Shimmed[SyncError]):

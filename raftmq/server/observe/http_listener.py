@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.server.listeners import ClientListener, client_listeners
-from raftmq.server.observe.node_parts import NodeParts
+from raftmq.server.observe.node_components import NodeParts
 
 if TYPE_CHECKING:
     from raftmq.server.observe.endpoints import AddRoutes, Pages

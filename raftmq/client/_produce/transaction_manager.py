@@ -72,7 +72,7 @@ class TransactionSettings:
         )
 
 
-class TransactionUser:
+class TransactionManager:
     """Owns the transactional id `name`, and runs one transaction at a time under it."""
 
     def __init__(self, name: str, router: Router) -> None:

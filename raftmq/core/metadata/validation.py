@@ -6,7 +6,7 @@ import re
 from typing import TypeVar, cast
 
 from raftmq.common.auth.rules import is_own
-from raftmq.core.records.state import PoisonEntry
+from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument
 
 _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
