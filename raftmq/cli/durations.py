@@ -5,13 +5,23 @@ from __future__ import annotations
 import math
 import re
 from decimal import Decimal
-from typing import Any
+from typing import Any, Self
 
 import typer
 
-METAVAR = "DURATION"
 _MILLISECONDS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _DURATION = re.compile(r"([0-9]{1,19}(?:\.[0-9]*)?|\.[0-9]+) ?(ms|s|m|h|d)?")
+
+
+class DurationMetavar(str):
+    """The placeholder of a duration in the help. It carries the option's unit, which is needed to show the default."""
+
+    unit: str
+
+    def __new__(cls, unit: str) -> Self:
+        metavar = super().__new__(cls, "DURATION")
+        metavar.unit = unit
+        return metavar
 
 
 def format_duration(amount: float, unit: str) -> str:
@@ -44,4 +54,4 @@ def duration_option(
             raise typer.BadParameter(f"must be a multiple of 1{unit}")
         return int(amount) if whole else float(amount)
 
-    return typer.Option(flag, parser=parse, metavar=METAVAR, help=help)
+    return typer.Option(flag, parser=parse, metavar=DurationMetavar(unit), help=help)

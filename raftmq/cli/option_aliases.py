@@ -61,10 +61,5 @@ def aliases_of(option: Any) -> Iterator[OldOption]:
         yield OldOption(option, "--no-dry-run", negates=True)
 
 
-def unit_of(option: Any) -> str:
-    """Return the unit of a duration option's Python parameter."""
-    return OLD_OPTIONS[_old_name(option)]
-
-
 def _old_name(parameter: Any) -> str:
     return f"--{parameter.name.replace('_', '-')}"

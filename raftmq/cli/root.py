@@ -9,9 +9,9 @@ import typer
 from typer.core import TyperGroup
 
 from raftmq.cli import output
-from raftmq.cli.durations import METAVAR, format_duration
+from raftmq.cli.durations import DurationMetavar, format_duration
 from raftmq.cli.exit_codes import EXIT_CODES_HELP
-from raftmq.cli.option_aliases import aliases_of, unit_of
+from raftmq.cli.option_aliases import aliases_of
 from raftmq.version import __version__
 
 
@@ -56,8 +56,8 @@ def _tidy_help(command: Any, ctx: Any) -> None:
     for parameter in command.get_params(ctx):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
-        elif parameter.metavar == METAVAR and not parameter.hidden and isinstance(parameter.default, int | float):
-            parameter.default = format_duration(parameter.default, unit_of(parameter))
+        elif isinstance(parameter.metavar, DurationMetavar) and isinstance(parameter.default, int | float):
+            parameter.default = format_duration(parameter.default, parameter.metavar.unit)
 
 
 def app() -> typer.Typer:

@@ -94,7 +94,9 @@ def _option(setting: Setting, option: str) -> Any:
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=_plain_help(setting))]
-    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: durations.METAVAR, Kind.TEXT: "TEXT"}.get(setting.kind, "NUMBER")
+    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: durations.DurationMetavar("ms"), Kind.TEXT: "TEXT"}.get(
+        setting.kind, "NUMBER"
+    )
     return Annotated[str | None, typer.Option(flag, help=_plain_help(setting), metavar=metavar)]
 
 

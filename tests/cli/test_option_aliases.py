@@ -46,8 +46,6 @@ def test_all_commands_use_one_spelling_for_one_thing(commands: dict[str, Any]) -
             assert (name == "--dry-run") == (option.name in ("dry_run", "check")), (path, name)
             is_duration = re.search(r"(_ms|^seconds|^minutes|^days|^duration)$", option.name) is not None
             assert is_duration == (option.metavar == "DURATION"), (path, name)
-            if is_duration and option.default is not None:
-                assert f"--{option.name.replace('_', '-')}" in OLD_OPTIONS, "the help needs the default's unit"
             for letter in short:
                 assert short_names.setdefault(letter, name) == name, (path, letter)
 
