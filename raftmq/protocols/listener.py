@@ -1,4 +1,4 @@
-"""The listener that Kafka, AMQP and SQS share: accepting, TLS, the connection limit and the open connections.
+"""The listener of Kafka, AMQP, SQS and the console: accepting, TLS, the connection limit and the open connections.
 
     Listener (sockets, TLS) ──accept()──> FrontEnd ──> one asyncio protocol per connection ──> ConnectionRegistry
 
@@ -19,8 +19,8 @@ from raftmq.common.auth.callers import Caller, by_certificate
 from raftmq.common.frozen import frozen
 from raftmq.common.tls.node import ListenerSecurity
 from raftmq.node.broker.security.identity import address_of
-from raftmq.node.net.lazy_listener import LazyPort
-from raftmq.node.net.listener import MakeContext
+from raftmq.node.net.lazy_listener import LazyListener
+from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
 from raftmq.node.net.tls_sniffing import PlainTextClients, origin
@@ -136,6 +136,11 @@ class FrontEnd(ABC):
     """The server side of one protocol on one node."""
 
     connections: ConnectionRegistry[Any]
+    allows_anonymous = False
+    """Whether a TLS client may connect without a certificate even if the cluster otherwise requires one."""
+    spare_connections = 0
+    """How many connections beyond the limit a port with both TLS and plain text relays, so that they can replace idle
+    ones."""
 
     def start(self) -> None:  # noqa: B027  optional
         """Start the background work that the listener needs. This is called before the port opens."""
@@ -162,7 +167,7 @@ class Listener:
         self._front_end = front_end
         self._security = security
         self._plain_text = plain_text
-        self._ports: list[LazyPort[_Site]] = []
+        self._ports: list[ClientPort[LazyListener]] = []
         self._loading = asyncio.Lock()
         self._is_loaded = False
 
@@ -180,15 +185,16 @@ class Listener:
         if not self._ports:
             self._front_end.start()
         connections = self._front_end.connections
-        lazy_port = LazyPort(
-            partial(self._load, profile),
+        client_port = ClientPort(
+            lambda tls: LazyListener(partial(self._serve, profile, tls)),
             security or self._security,
-            connections.limit,
+            connections.limit + self._front_end.spare_connections,
             self._plain_text,
+            allow_anonymous=self._front_end.allows_anonymous,
             on_rejected=connections.log_rejection,
         )
-        self._ports.append(lazy_port)
-        return await lazy_port.open(host, port)
+        self._ports.append(client_port)
+        return await client_port.open(host, port)
 
     async def renew(self) -> None:
         """Use the current certificates for new connections."""
@@ -198,23 +204,15 @@ class Listener:
     async def close(self, grace_s: float) -> None:
         """Stop accepting connections, and close the front end."""
         for port in self._ports:
-            await port.close()
+            port.shut()
+            for server in port.servers:
+                await server.close()
         await self._front_end.close(grace_s)
 
-    async def _load(self, profile: ListenerProfile) -> _Site:
+    async def _serve(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
+        """Return the server of a port to which the first client has connected."""
         async with self._loading:
             if not self._is_loaded:
                 await self._front_end.load()
                 self._is_loaded = True
-        return _Site(self._front_end, profile)
-
-
-@frozen
-class _Site:
-    """Pairs a front end with the listener on whose port it is served."""
-
-    front_end: FrontEnd
-    profile: ListenerProfile
-
-    def server(self, tls: MakeContext | None) -> PortListener:
-        return PortListener(self.front_end.accept, tls, HANDSHAKE_S, self.profile)
+        return PortListener(self._front_end.accept, tls, HANDSHAKE_S, profile)

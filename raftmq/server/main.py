@@ -69,7 +69,7 @@ from raftmq.node.transport.transport import GrpcTransport
 from raftmq.protocols.assembly import FrontEnds
 from raftmq.protocols.listener import Listener
 from raftmq.server.listeners import ClientListener, client_listeners
-from raftmq.server.observe.http_listener import HttpPort
+from raftmq.server.observe.http_listener import HttpFrontEnd
 from raftmq.server.observe.logs import LogSink, logging_to
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.version import __version__
@@ -110,7 +110,7 @@ class Node:
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
         self._client_listeners: list[ClientListener] = []
-        self._renewable: list[HttpPort | Listener] = []
+        self._renewable: list[Listener] = []
         """The ports that asyncio serves. Unlike gRPC's, they do not load renewed certificates by themselves."""
         self._renewing = asyncio.Lock()
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -154,7 +154,7 @@ class Node:
             await regain(config, self._formation, self._me, store, self._identify, self._waiting)
             raise HistoryLost("the disk has lost data and is now marked as suspect")
         observed.formation = self._formation
-        peers.cluster_id = self._formation.cluster_id
+        peers.join_cluster(self._formation.cluster_id)
         node_core = await self._assemble(store, info, self._formation)
         client_servers = await self._serve_clients(node_core)
         closers.push_async_callback(node_core.hand_over)
@@ -183,10 +183,10 @@ class Node:
         """Open the HTTP ports. Raises OSError."""
         for listener in self._listeners_with("http_port"):
             console = self._console if listener.serves_console else None
-            pages = HttpPort(self._observed, console, self._plain_text, listener)
-            await pages.start()
+            pages = Listener(HttpFrontEnd(self._observed, console), listener.security, self._plain_text)
+            await pages.start(listener.host, listener.ports["http_port"], listener.profile)
             self._renewable.append(pages)
-            self._closers.push_async_callback(pages.close)
+            self._closers.push_async_callback(pages.close, 0)
 
     async def _serve_clients(self, node_core: NodeCore) -> list[ClientServer]:
         """Open the ports for clients, and return the gRPC servers. Raises OSError."""
@@ -417,14 +417,34 @@ class Node:
 # -- the process -----------------------------------------------------------------------------------------------------
 
 
-async def _main(config: NodeConfig, sink: LogSink) -> int:
+class _NodeProcess:
+    """Runs a node, and starts it again in the same process if its disk turns out to be an older copy."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._node: Node | None = None
+
+    def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
+        return None if self._node is None else self._node.partition_of(group)
+
+    def run_until_stopped(self, sink: LogSink) -> int:
+        while True:
+            try:
+                return uvloop.run(self._run_once(sink))
+            except HistoryLost as lost:
+                _log.warning("this disk was put back from an older copy: starting anew", reason=str(lost))
+
+    async def _run_once(self, sink: LogSink) -> int:
+        self._node = Node(self._config, lambda: sink.dropped)
+        return await _serve(self._node, sink)
+
+
+async def _serve(node: Node, sink: LogSink) -> int:
     keep_polling()
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    node = Node(config, lambda: sink.dropped)
-    sink.place_of = node.partition_of
     starting = asyncio.create_task(node.start(), name="start")
     stop = asyncio.create_task(stopping.wait(), name="stop")
     ends: set[asyncio.Future[Any]] = {stop, node.failed}
@@ -494,14 +514,6 @@ def _may_pass(error: Exception) -> bool:
     return getattr(error, "errno", None) in passing
 
 
-def _run_until_stopped(config: NodeConfig, sink: LogSink) -> int:
-    while True:
-        try:
-            return uvloop.run(_main(config, sink))
-        except HistoryLost as lost:
-            _log.warning("this disk was put back from an older copy: starting anew", reason=str(lost))
-
-
 def run(cluster: ClusterConfig, node_id: NodeId) -> int:
     """Run one node until the process gets SIGTERM or SIGINT. Returns the exit status."""
     if not __debug__:
@@ -511,10 +523,11 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
     os.umask(0o077)
     use_one_arena()
     file_descriptors.raise_limit()
-    with logging_to(sys.stderr.fileno(), node_id) as sink:
+    process = _NodeProcess(config)
+    with logging_to(sys.stderr.fileno(), node_id, process.partition_of) as sink:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
         try:
-            return _run_until_stopped(config, sink)
+            return process.run_until_stopped(sink)
         except (StorageRefused, CertificateError, ConfigError, CutOff, OSError) as error:
             reason = f"node {node_id} cannot start: {error}"
             status = EXIT_NOT_YET if _may_pass(error) else EXIT_REFUSED

@@ -150,7 +150,7 @@ async def _peers(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
 def _routes(folder: Path) -> Iterator[tuple[str, str, str]]:
     """Method, path and body of all pages, with each method of the API."""
     observed = NodeParts(load(folder / "cluster.yml").node(NodeId(1)), CallCounts())
-    for route in Pages(observed, Console(observed).add_routes)._application().router.routes():
+    for route in Pages(observed, Console(observed).add_routes).application().router.routes():
         path = route.get_info().get("formatter") or route.get_info()["path"]
         if "{method}" not in path:
             yield route.method, path.replace("{name}", "index.html"), "{}"

@@ -10,15 +10,11 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 
-from raftmq.common.tls.node import ListenerSecurity
-from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.tcp import listening_sockets, readable
-from raftmq.node.net.tls_sniffing import PlainTextClients
 
 AGAIN_S = 1.0
 """The pause before another attempt, after a server could not be created."""
@@ -36,64 +32,6 @@ class Server(Protocol):
         """Use a new TLS context for new connections."""
 
     async def close(self) -> None: ...
-
-
-class Site(Protocol):
-    """An application that creates the servers for a lazily started listener (`LazyPort`)."""
-
-    def server(self, tls: MakeContext | None) -> Server:
-        """Return a new server. `tls` creates its TLS contexts; without it, the server speaks plain text."""
-
-
-SiteT = TypeVar("SiteT", bound=Site)
-
-
-class LazyPort(Generic[SiteT]):
-    """A client listener whose application is loaded when the first client connects. `load` must do slow work on a
-    thread."""
-
-    def __init__(
-        self,
-        load: Callable[[], Awaitable[SiteT]],
-        security: ListenerSecurity,
-        connections_max: int,
-        plain_text: PlainTextClients | None = None,
-        *,
-        allow_anonymous: bool = False,
-        on_rejected: Callable[[str], None] | None = None,
-    ) -> None:
-        self._load = load
-        self._site: SiteT | None = None
-        self._loading = asyncio.Lock()
-        self._port = ClientPort(
-            lambda tls: LazyListener(partial(self._server, tls)),
-            security,
-            connections_max,
-            plain_text,
-            allow_anonymous=allow_anonymous,
-            on_rejected=on_rejected,
-        )
-
-    async def open(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError."""
-        return await self._port.open(host, port)
-
-    async def renew(self) -> None:
-        """Use the current certificates for new connections."""
-        await self._port.renew()
-
-    async def close(self) -> SiteT | None:
-        """Stop listening, and close the servers. Return the application for its owner to close, if it was loaded."""
-        self._port.shut()
-        for server in self._port.servers:
-            await server.close()
-        return self._site
-
-    async def _server(self, tls: MakeContext | None) -> Server:
-        async with self._loading:  # a port that accepts TLS and plain text has two servers
-            if self._site is None:
-                self._site = await self._load()
-        return self._site.server(tls)
 
 
 class LazyListener:

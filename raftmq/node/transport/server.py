@@ -157,6 +157,10 @@ class PeerServer:
         """The highest boot count that each peer's disk has reported in a handshake."""
         return dict(self._boots)
 
+    def join_cluster(self, cluster_id: str) -> None:
+        """Start accepting streams and calls from the nodes of the cluster that this node has formed or joined."""
+        self.cluster_id = cluster_id
+
     async def start(self) -> int:
         """Start listening and return the port. Raises OSError if the address is in use or not local."""
         return await self._port.listen(self._address)

@@ -17,12 +17,10 @@ from raftmq.common.auth.callers import ANONYMOUS, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
-from raftmq.node.net.listener import MakeContext
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.health import HealthReport
-from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
+from raftmq.server.observe.http import BODY_BYTES_MAX
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.node_components import NodeParts
@@ -40,9 +38,7 @@ AddRoutes = Callable[[web.UrlDispatcher], None]
 class Pages:
     """Serves the metrics and health endpoints of one node."""
 
-    def __init__(
-        self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
-    ) -> None:
+    def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
         """Create the pages. `further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
@@ -51,12 +47,8 @@ class Pages:
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
-        self._profile = profile
 
-    def server(self, tls: MakeContext | None) -> HttpServer:
-        return HttpServer(self._application(), tls, self._profile)
-
-    def _application(self) -> web.Application:
+    def application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         routes = application.router
         routes.add_get("/metrics", self._admitted(self._metrics))

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
-import ssl
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import Self
 
 import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftmq.errors import MessageTooLarge
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
-from raftmq.node.net.tcp import PortListener
-from raftmq.server.observe.http_listener import CONNECTIONS_MAX
+from raftmq.protocols.listener import ConnectionRegistry, peer_of
 
 _log = structlog.get_logger(__name__)
-_nobody = logging.Logger("http", logging.CRITICAL + 1)
+_silent_log = logging.Logger("http", logging.CRITICAL + 1)
 """This logger discards everything. aiohttp would log an error for each malformed request, and anyone who reaches the
 port can send millions."""
 
@@ -33,8 +29,6 @@ RESPONSE_TIMEOUT_S = 60.0
 IDLE_S = 75.0
 REQUESTS_MAX = 64
 """The maximum number of requests in flight."""
-
-Connection: TypeAlias = web.RequestHandler
 
 
 async def read_body(request: web.Request, most: int, take: Callable[[int], None] = lambda size: None) -> bytes:
@@ -59,85 +53,73 @@ async def _name_server(_request: web.Request, response: web.StreamResponse) -> N
     response.headers["Server"] = "raftmq"
 
 
-class HttpServer:
-    """Serves `application`. `tls` creates the TLS context for new connections; without it, they are unencrypted."""
+class Connection(web.RequestHandler):
+    """One HTTP connection. It is closed if its first request does not arrive in time."""
 
-    def __init__(
-        self,
-        application: web.Application,
-        tls: Callable[[], ssl.SSLContext] | None = None,
-        profile: ListenerProfile = DEFAULT_PROFILE,
-    ) -> None:
-        application.middlewares.append(self._limited)
-        application.on_response_prepare.append(_name_server)
-        self._runner = web.AppRunner(
-            application,
-            handle_signals=False,
-            access_log=None,
-            logger=_nobody,
+    def __init__(self, server: web.Server, registry: ConnectionRegistry[Connection]) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
             keepalive_timeout=IDLE_S,
-            shutdown_timeout=0.1,
+            logger=_silent_log,
+            access_log=_silent_log,
             max_line_size=REQUEST_BYTES_MAX,
             max_field_size=REQUEST_BYTES_MAX,
         )
-        self._listener = PortListener(self._accept, tls, REQUEST_TIMEOUT_S, profile)
-        self._silent: dict[Connection, None] = {}
-        """The idle connections, with the one that has been idle longest first."""
-        self._new: set[Connection] = set()
-        """The connections that have not sent their first request yet."""
+        self._registry = registry
+        self._first_request: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if self._registry.admit(self, peer_of(transport).host):
+            self._registry.mark_idle(self)
+            self._first_request = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self.cancel_request_timeout()
+        self._registry.discard(self)
+        super().connection_lost(exc)
+
+    def cancel_request_timeout(self) -> None:
+        if self._first_request is not None:
+            self._first_request.cancel()
+
+    def abort(self) -> None:
+        self.force_close()
+
+
+class HttpServer:
+    """Serves an aiohttp application on the connections that a listener accepts. Make one with ``create``."""
+
+    def __init__(self, application: web.Application, connections: ConnectionRegistry[Connection]) -> None:
+        application.middlewares.append(self._limited)
+        application.on_response_prepare.append(_name_server)
+        self._runner = web.AppRunner(application, handle_signals=False, shutdown_timeout=0.1)
+        self._connections = connections
         self._answering = 0
 
-    async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError if the address is in use or does not belong to this machine."""
-        await self._runner.setup()
-        return await self._listener.start(host, port)
+    @classmethod
+    async def create(cls, application: web.Application, connections: ConnectionRegistry[Connection]) -> Self:
+        server = cls(application, connections)
+        await server._runner.setup()
+        return server
 
-    async def take(self, sockets: list[socket.socket]) -> None:
-        """Serve sockets that are already listening, as an alternative to ``start``. Raises OSError."""
-        await self._runner.setup()
-        await self._listener.take(sockets)
-
-    async def renew(self) -> None:
-        """Use a new TLS context for new connections, without pausing the listener or closing open connections."""
-        await self._listener.renew()
+    def accept(self) -> Connection:
+        assert self._runner.server is not None, "``create`` has set it up"
+        return Connection(self._runner.server, self._connections)
 
     async def close(self) -> None:
-        """Stop listening, and abort open connections. This is idempotent."""
-        servers = self._listener.stop()
-        for connection in list(self._silent):
-            connection.force_close()
+        """Close all connections. This is idempotent."""
+        for connection in self._connections:
+            connection.abort()
         await self._runner.cleanup()
-        for server in servers:
-            await server.wait_closed()
-
-    def _accept(self) -> asyncio.BaseProtocol:
-        assert self._runner.server is not None, "it is set up before it listens"
-        connection = self._runner.server()
-        for ended in [silent for silent in self._silent if silent.transport is None and silent not in self._new]:
-            del self._silent[ended]
-        if len(self._silent) + self._answering >= CONNECTIONS_MAX and self._silent:
-            # A new client is about to send a request. The connection that has been idle longest is least likely to.
-            self._end(next(iter(self._silent)))
-        self._silent[connection] = None
-        self._new.add(connection)
-        asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._expect_request, connection)
-        return connection
-
-    def _expect_request(self, connection: Connection) -> None:
-        """Close a connection that has not sent its first request in time."""
-        if connection in self._new:
-            self._end(connection)
-
-    def _end(self, connection: Connection) -> None:
-        self._silent.pop(connection, None)
-        self._new.discard(connection)
-        connection.force_close()
 
     @web.middleware
     async def _limited(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
-        self._silent.pop(connection, None)
-        self._new.discard(connection)
+        assert isinstance(connection, Connection)
+        connection.cancel_request_timeout()
+        self._connections.mark_busy(connection)
         self._answering += 1
         try:
             if self._answering > REQUESTS_MAX:
@@ -153,4 +135,4 @@ class HttpServer:
             return web.Response(status=500, text="the request failed; see the node's log for the cause\n")
         finally:
             self._answering -= 1
-            self._silent[connection] = None
+            self._connections.mark_idle(connection)

@@ -10,53 +10,52 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftmq.node.net.lazy_listener import LazyPort
-from raftmq.node.net.tls_sniffing import PlainTextClients
-from raftmq.server.listeners import ClientListener, client_listeners
+from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
 from raftmq.server.observe.node_components import NodeParts
 
 if TYPE_CHECKING:
     from raftmq.server.observe.endpoints import AddRoutes, Pages
+    from raftmq.server.observe.http import Connection, HttpServer
 
 CONNECTIONS_MAX = 128
 """The maximum number of open connections. Beyond it, the connection that has been idle longest is closed."""
 
 
-class HttpPort:
-    def __init__(
-        self,
-        observed: NodeParts,
-        further: Callable[[], AddRoutes] | None = None,
-        plain_text: PlainTextClients | None = None,
-        listener: ClientListener | None = None,
-    ) -> None:
-        """Create the HTTP listener. Unauthorized clients see only what load balancers need.
-        `further` runs on a thread, loads additional pages and returns a function that adds their routes. For
-        `plain_text`, see `ClientPort`. The port is that of `listener`, by default the node's own."""
-        self._listener = listener or client_listeners(observed.config, observed.security)[0]
+class HttpFrontEnd(FrontEnd):
+    """Serves health checks, metrics and the console. Unauthorized clients see only what load balancers need.
+
+    `further` runs on a thread, loads additional pages and returns a function that adds their routes.
+    """
+
+    allows_anonymous = True
+    spare_connections = CONNECTIONS_MAX
+
+    def __init__(self, observed: NodeParts, further: Callable[[], AddRoutes] | None = None) -> None:
+        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("http", CONNECTIONS_MAX)
         self._observed = observed
         self._further = further
-        self._port = LazyPort(
-            lambda: asyncio.to_thread(self._load),
-            self._listener.security,
-            2 * CONNECTIONS_MAX,
-            plain_text,
-            allow_anonymous=True,
-        )
+        self._pages: Pages | None = None
+        self._server: HttpServer | None = None
 
-    async def start(self) -> int:
-        """Listen, and return the port. Raises OSError."""
-        return await self._port.open(self._listener.host, self._listener.ports["http_port"])
+    async def load(self) -> None:
+        self._pages = await asyncio.to_thread(self._build_pages)
+        from raftmq.server.observe.http import HttpServer
 
-    async def renew(self) -> None:
-        await self._port.renew()
+        self._server = await HttpServer.create(self._pages.application(), self.connections)
 
-    async def close(self) -> None:
-        if (pages := await self._port.close()) is not None:
-            pages.close()
+    def accept(self) -> asyncio.BaseProtocol:
+        assert self._server is not None, "it is loaded before the first connection"
+        return self._server.accept()
 
-    def _load(self) -> Pages:
-        """Import and build the pages. This runs on a thread, because it would block the event loop for too long."""
+    async def close(self, grace_s: float) -> None:
+        """Close all connections without waiting: the node has stopped by now, so it cannot answer anything."""
+        if self._server is not None:
+            await self._server.close()
+        if self._pages is not None:
+            self._pages.close()
+
+    def _build_pages(self) -> Pages:
+        """Import and build the pages. This would block the event loop for too long, so it runs on a thread."""
         from raftmq.server.observe.endpoints import Pages
 
-        return Pages(self._observed, None if self._further is None else self._further(), self._listener.profile)
+        return Pages(self._observed, None if self._further is None else self._further())

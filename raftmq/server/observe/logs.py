@@ -38,6 +38,7 @@ PLACES_MAX = 10_000
 """The names of at most this many partitions are cached, for lines that are logged after their topic was deleted."""
 Place = tuple[str, PartitionId]
 """A topic and its partition."""
+PartitionOf = Callable[[GroupId], Place | None]
 END_TIMEOUT_S = 1.0
 """How long the process waits on exit for the last lines to be written."""
 
@@ -55,8 +56,6 @@ class LogSink:
         self._is_closed = False
         self._dropped = 0
         self._untold = 0
-        self.place_of: Callable[[GroupId], Place | None] = lambda group: None
-        """Returns the partition that a group replicates. The server sets this function."""
         self._thread = threading.Thread(target=self._write_lines, name="raftmq-log", daemon=True)
         self._thread.start()
 
@@ -185,10 +184,11 @@ class _Handler(logging.Handler):
 
 
 @contextmanager
-def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
+def logging_to(descriptor: int, node: NodeId, partition_of: PartitionOf = lambda _: None) -> Iterator[LogSink]:
     """Within the ``with`` block, send all log lines of this process to `descriptor`, and add the node's id to each.
 
-    Debug lines are written only with RAFTMQ_DEBUG=1.
+    Lines that name a Raft group also get its topic and partition, from `partition_of`. Debug lines are written only
+    with RAFTMQ_DEBUG=1.
     """
     sink = LogSink(descriptor)
     level = logging.INFO if os.environ.get("RAFTMQ_DEBUG", "") in ("", "0") else logging.DEBUG
@@ -196,7 +196,7 @@ def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
     sys.stderr = _Stderr(sink, descriptor, node)
     logging.getLogger().addHandler(handler)
     structlog.configure(
-        processors=_processors(node, sink),
+        processors=_processors(node, partition_of),
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=lambda *_: _Logger(sink),
         cache_logger_on_first_use=True,
@@ -211,11 +211,11 @@ def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
         sink.close()
 
 
-class _Places:
+class _PartitionNames:
     """A log processor that adds the topic and the partition to lines that name a Raft group."""
 
-    def __init__(self, sink: LogSink) -> None:
-        self._sink = sink
+    def __init__(self, partition_of: PartitionOf) -> None:
+        self._partition_of = partition_of
         self._known: OrderedDict[int, Place] = OrderedDict()
 
     def __call__(self, _logger: object, _method: str, event: EventDict) -> EventDict:
@@ -229,7 +229,7 @@ class _Places:
 
     def _place(self, group: GroupId) -> Place | None:
         """Return the topic and partition of a group, even if the topic was deleted a moment ago."""
-        partition = self._sink.place_of(group)
+        partition = self._partition_of(group)
         if partition is None:
             return self._known.get(group)
         self._known[group] = partition
@@ -245,7 +245,7 @@ def with_advice(_logger: object, method: str, event: EventDict) -> EventDict:
     return event
 
 
-def _processors(node: NodeId, sink: LogSink) -> list[structlog.typing.Processor]:
+def _processors(node: NodeId, partition_of: PartitionOf) -> list[structlog.typing.Processor]:
     def with_node(_logger: object, _method: str, event: EventDict) -> EventDict:
         if "node" in event:
             event["peer"] = event.pop("node")  # ``node`` is the node that writes the line
@@ -254,7 +254,7 @@ def _processors(node: NodeId, sink: LogSink) -> list[structlog.typing.Processor]
 
     return [
         with_node,
-        _Places(sink),
+        _PartitionNames(partition_of),
         with_advice,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),

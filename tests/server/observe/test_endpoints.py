@@ -8,13 +8,14 @@ from pathlib import Path
 
 from aiohttp import web
 
-from raftmq.common.tls.node import NodeTls
+from raftmq.common.tls.node import PLAIN_TEXT, NodeTls
 from raftmq.config import parse
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
+from raftmq.protocols.listener import Listener
 from raftmq.server.observe.http import BODY_BYTES_MAX
-from raftmq.server.observe.http_listener import HttpPort
+from raftmq.server.observe.http_listener import HttpFrontEnd
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.testing.history.launcher import free_ports
 from tests.server.observe.asking import ask, get
@@ -35,8 +36,8 @@ async def test_health_checks_work_with_and_without_tls(tmp_path: Path) -> None:
     make(CertificateDirectory(cluster, cluster.tls))
     security = NodeTls(config.tls_files, 1, "c", accepts_both=True)
     clients = PlainTextClients()
-    pages = HttpPort(NodeParts(config, CallCounts(), security=security), plain_text=clients)
-    port = await pages.start()
+    pages = Listener(HttpFrontEnd(NodeParts(config, CallCounts(), security=security)), security, clients)
+    port = await pages.start("127.0.0.1", 0)
     context = ssl.create_default_context(cafile=cluster.tls.ca)
     try:
         for tls, noted in ((context, []), (None, ["127.0.0.1"]), (context, ["127.0.0.1"])):
@@ -47,7 +48,7 @@ async def test_health_checks_work_with_and_without_tls(tmp_path: Path) -> None:
             assert clients.hosts() == noted, "who has yet to change to https"
             await pages.renew()
     finally:
-        await pages.close()
+        await pages.close(0)
 
 
 async def test_a_body_has_as_much_as_a_large_record_needs_and_no_more(tmp_path: Path) -> None:
@@ -55,11 +56,12 @@ async def test_a_body_has_as_much_as_a_large_record_needs_and_no_more(tmp_path: 
         return web.Response(text=str(len(await request.read())))
 
     config = parse(PLAIN.format(*free_ports(3)), base=tmp_path).node(1)
-    pages = HttpPort(NodeParts(config, CallCounts()), further=lambda: lambda routes: routes.add_post("/size", size))
-    port = await pages.start()
+    front_end = HttpFrontEnd(NodeParts(config, CallCounts()), lambda: lambda routes: routes.add_post("/size", size))
+    pages = Listener(front_end, PLAIN_TEXT)
+    port = await pages.start("127.0.0.1", 0)
     try:
         for length, status in ((BODY_BYTES_MAX, b"200"), (BODY_BYTES_MAX + 1, b"413")):
             head = get("/size", "POST").replace(b"\r\n\r\n", b"\r\nContent-Length: %d\r\n\r\n" % length)
             assert (await ask(port, head + bytes(length))).split(b" ")[1] == status
     finally:
-        await pages.close()
+        await pages.close(0)

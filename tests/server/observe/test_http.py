@@ -6,14 +6,24 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 
+from raftmq.common.tls.node import PLAIN_TEXT
+from raftmq.config import parse
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.listener import Listener
 from raftmq.server.observe import http
-from raftmq.server.observe.http import HttpServer
+from raftmq.server.observe.http_listener import CONNECTIONS_MAX, HttpFrontEnd
+from raftmq.server.observe.node_components import NodeParts
 from tests.server.observe.asking import ask, get
+
+CONFIG = parse("cluster: c\nnodes: [{id: 1, client_port: 1, peer_port: 2, http_port: 3, data: n1}]", base=Path()).node(
+    1
+)
 
 
 async def page(_request: web.Request) -> web.Response:
@@ -24,26 +34,27 @@ async def broken(_request: web.Request) -> web.Response:
     raise ValueError("swordfish")
 
 
-def serving(**pages: object) -> HttpServer:
-    application = web.Application()
-    for name, respond in {"page": page, "broken": broken, **pages}.items():
-        application.router.add_get(f"/{name}", respond)  # type: ignore[arg-type]
-    return HttpServer(application)
+def serving(**pages: object) -> Listener:
+    def add_routes(routes):
+        for name, respond in {"page": page, "broken": broken, **pages}.items():
+            routes.add_get(f"/{name}", respond)
+
+    return Listener(HttpFrontEnd(NodeParts(CONFIG, CallCounts()), lambda: add_routes), PLAIN_TEXT)
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[HttpServer]:
+async def server() -> AsyncIterator[Listener]:
     server = serving()
     yield server
-    await server.close()
+    await server.close(0)
 
 
 @pytest.mark.parametrize("wildcard", ["::", "0.0.0.0", "*"])
 async def test_a_wildcard_of_either_family_listens_to_both(wildcard: str) -> None:
-    server = HttpServer(web.Application())
+    server = serving()
     port = await server.start(wildcard, 0)
     families = ["127.0.0.1", "::1"] if socket.has_dualstack_ipv6() and _has_loopback_ipv6() else ["127.0.0.1"]
-    second = HttpServer(web.Application())
+    second = serving()
     try:
         for address in families:
             _, writer = await asyncio.open_connection(address, port)
@@ -51,8 +62,8 @@ async def test_a_wildcard_of_either_family_listens_to_both(wildcard: str) -> Non
         with pytest.raises(OSError, match="in use"):
             await second.start(wildcard, port)
     finally:
-        await second.close()
-        await server.close()
+        await second.close(0)
+        await server.close(0)
 
 
 def _has_loopback_ipv6() -> bool:
@@ -78,16 +89,14 @@ def _has_loopback_ipv6() -> bool:
         (b"x" * (4 * http.REQUEST_BYTES_MAX), b"400"),
     ],
 )
-async def test_status_lines(
-    server: HttpServer, caplog: pytest.LogCaptureFixture, request_: bytes, status: bytes
-) -> None:
+async def test_status_lines(server: Listener, caplog: pytest.LogCaptureFixture, request_: bytes, status: bytes) -> None:
     port = await server.start("127.0.0.1", 0)
     assert (await ask(port, request_)).split(b" ")[1] == status
     assert caplog.records == []  # or anybody could fill the node's log
     assert (await ask(port, get("/page"))).endswith(b"\r\n\r\nwell\n")
 
 
-async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(server: HttpServer) -> None:
+async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(server: Listener) -> None:
     port = await server.start("127.0.0.1", 0)
     with capture_logs() as logs:
         answer = await ask(port, get("/broken"))
@@ -96,7 +105,7 @@ async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(s
     assert [str(line["exc_info"]) for line in logs] == ["swordfish"]
 
 
-async def test_a_client_that_says_nothing_is_cut_off(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_says_nothing_is_cut_off(server: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.01)
     port = await server.start("127.0.0.1", 0)
     assert await ask(port, b"GET /page HTTP/1.1\r\n") == b""
@@ -104,10 +113,10 @@ async def test_a_client_that_says_nothing_is_cut_off(server: HttpServer, monkeyp
     assert (await ask(port, get("/page"))).endswith(b"well\n")
 
 
-async def test_silent_connections_keep_nobody_from_being_answered(server: HttpServer) -> None:
+async def test_silent_connections_keep_nobody_from_being_answered(server: Listener) -> None:
     """As when an orchestrator asks whether the node is well."""
     port = await server.start("127.0.0.1", 0)
-    silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http.CONNECTIONS_MAX)]
+    silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
     assert (await ask(port, get("/page"))).endswith(b"well\n")
     (oldest, _), (newest, writer) = silent[0], silent[-1]
     with contextlib.suppress(ConnectionResetError):
@@ -134,17 +143,17 @@ async def test_a_request_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     assert b" 503 " in await ask(port, get("/page"))
     may_answer.set()
     assert (await first).endswith(b"late\n")
-    await server.close()
+    await server.close(0)
 
 
-async def test_close_cuts_what_is_open_and_frees_the_port(server: HttpServer) -> None:
+async def test_close_cuts_what_is_open_and_frees_the_port(server: Listener) -> None:
     port = await server.start("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     assert (await ask(port, get("/page"))).endswith(b"well\n")
-    await server.close()
-    await server.close()
+    await server.close(0)
+    await server.close(0)
     assert await reader.read() == b""
     writer.close()
-    again = HttpServer(web.Application())
+    again = serving()
     assert await again.start("127.0.0.1", port) == port
-    await again.close()
+    await again.close(0)

@@ -161,9 +161,8 @@ PROGRAM = """
 import logging, sys, threading, structlog
 from raftmq.common.ids import NodeId
 from raftmq.server.observe.logs import logging_to
-with logging_to(2, NodeId(3)) as sink:
-    topics = {5: ("orders", 1)}
-    sink.place_of = topics.get
+topics = {5: ("orders", 1)}
+with logging_to(2, NodeId(3), topics.get) as sink:
     log = structlog.get_logger("x")
     log.debug("only with RAFTMQ_DEBUG=1")
     log.info("said", term=4, group=5, other=6)
