@@ -1,10 +1,16 @@
-"""The SASL mechanism PLAIN (RFC 4616), which Kafka and AMQP clients both use."""
+"""Parses the client's message in the SASL mechanisms PLAIN (RFC 4616) and OAUTHBEARER (RFC 7628)."""
 
 from __future__ import annotations
+
+import re
 
 from raftmq.errors import Unauthenticated
 
 PLAIN = "PLAIN"
+OAUTHBEARER = "OAUTHBEARER"
+
+_GS2_HEADER = re.compile(r"[ny],(?:a=([^,]*))?,")
+_BEARER = re.compile(r"auth=(?i:bearer) +([\w.~+/=-]+)", re.ASCII)
 
 
 def parse_plain(message: bytes) -> tuple[bytes, bytes]:
@@ -16,3 +22,14 @@ def parse_plain(message: bytes) -> tuple[bytes, bytes]:
             "a SASL PLAIN message must have a user name and a password, each after a NUL byte, and no other identity"
         )
     return fields[1], fields[2]
+
+
+def parse_oauthbearer(message: bytes) -> tuple[str, str]:
+    """Return the bearer token and the user that the client claims to be, which may be empty. SASL extensions are
+    ignored. Raise Unauthenticated if the message is malformed."""
+    first, *pairs = message.decode("ascii", "replace").split("\x01")
+    header = _GS2_HEADER.fullmatch(first)
+    tokens = [found[1] for pair in pairs if (found := _BEARER.fullmatch(pair))]
+    if header is None or len(tokens) != 1:
+        raise Unauthenticated("a SASL OAUTHBEARER message must begin with 'n,' and contain one 'auth=Bearer TOKEN'")
+    return tokens[0], header[1] or ""

@@ -27,7 +27,7 @@ from raftmq.v1 import rules_pb2 as raftmq_dot_v1_dot_rules__pb2
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftmq/v1/access.proto\x12\traftmq.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15raftmq/v1/rules.proto\x1a\x15raftmq/v1/types.proto\"/\n\x0cLoginRequest\x12\x11\n\tmechanism\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"B\n\rLoginResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12#\n\x07session\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Session\"V\n\x07Session\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\t\x12.\n\nexpires_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x1e\n\rLogoutRequest\x12\r\n\x05token\x18\x01 \x01(\t\";\n\x0eLogoutResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x0f\n\rWhoAmIRequest\"I\n\x0eWhoAmIResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0c\n\x04user\x18\x02 \x01(\t\"\\\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\tverifiers\x18\x02 \x03(\x0b\x32\x18.raftmq.v1.ScramVerifier\x12\x0f\n\x07replace\x18\x03 \x01(\x08\"l\n\rScramVerifier\x12\x11\n\tmechanism\x18\x01 \x01(\t\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\x12\n\niterations\x18\x03 \x01(\r\x12\x12\n\nstored_key\x18\x04 \x01(\x0c\x12\x12\n\nserver_key\x18\x05 \x01(\x0c\"<\n\x0fSetUserResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"?\n\x12\x44\x65leteUserResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x12\n\x10ListUsersRequest\"^\n\x11ListUsersResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1e\n\x05users\x18\x02 \x03(\x0b\x32\x0f.raftmq.v1.User\"\x14\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\"g\n\tAccessKey\x12\x0e\n\x06key_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04seed\x18\x04 \x01(\r\"&\n\x16\x43reateAccessKeyRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"w\n\x17\x43reateAccessKeyResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12!\n\x03key\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.AccessKey\x12\x0e\n\x06secret\x18\x03 \x01(\t\"(\n\x16\x44\x65leteAccessKeyRequest\x12\x0e\n\x06key_id\x18\x01 \x01(\t\"D\n\x17\x44\x65leteAccessKeyResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"%\n\x15ListAccessKeysRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"g\n\x16ListAccessKeysResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\"\n\x04keys\x18\x02 \x03(\x0b\x32\x14.raftmq.v1.AccessKey2\x81\x07\n\x06\x41\x63\x63\x65ss\x12>\n\x05Login\x12\x17.raftmq.v1.LoginRequest\x1a\x18.raftmq.v1.LoginResponse(\x01\x30\x01\x12=\n\x06Logout\x12\x18.raftmq.v1.LogoutRequest\x1a\x19.raftmq.v1.LogoutResponse\x12=\n\x06WhoAmI\x12\x18.raftmq.v1.WhoAmIRequest\x1a\x19.raftmq.v1.WhoAmIResponse\x12@\n\x07SetUser\x12\x19.raftmq.v1.SetUserRequest\x1a\x1a.raftmq.v1.SetUserResponse\x12I\n\nDeleteUser\x12\x1c.raftmq.v1.DeleteUserRequest\x1a\x1d.raftmq.v1.DeleteUserResponse\x12\x46\n\tListUsers\x12\x1b.raftmq.v1.ListUsersRequest\x1a\x1c.raftmq.v1.ListUsersResponse\x12X\n\x0f\x43reateAccessKey\x12!.raftmq.v1.CreateAccessKeyRequest\x1a\".raftmq.v1.CreateAccessKeyResponse\x12X\n\x0f\x44\x65leteAccessKey\x12!.raftmq.v1.DeleteAccessKeyRequest\x1a\".raftmq.v1.DeleteAccessKeyResponse\x12U\n\x0eListAccessKeys\x12 .raftmq.v1.ListAccessKeysRequest\x1a!.raftmq.v1.ListAccessKeysResponse\x12\x43\n\x08\x41\x64\x64Rules\x12\x1a.raftmq.v1.AddRulesRequest\x1a\x1b.raftmq.v1.AddRulesResponse\x12L\n\x0bRemoveRules\x12\x1d.raftmq.v1.RemoveRulesRequest\x1a\x1e.raftmq.v1.RemoveRulesResponse\x12\x46\n\tListRules\x12\x1b.raftmq.v1.ListRulesRequest\x1a\x1c.raftmq.v1.ListRulesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftmq/v1/access.proto\x12\traftmq.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15raftmq/v1/rules.proto\x1a\x15raftmq/v1/types.proto\"/\n\x0cLoginRequest\x12\x11\n\tmechanism\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"B\n\rLoginResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12#\n\x07session\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Session\"V\n\x07Session\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\t\x12.\n\nexpires_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x1e\n\rLogoutRequest\x12\r\n\x05token\x18\x01 \x01(\t\";\n\x0eLogoutResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x0f\n\rWhoAmIRequest\"I\n\x0eWhoAmIResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0c\n\x04user\x18\x02 \x01(\t\"\\\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\tverifiers\x18\x02 \x03(\x0b\x32\x18.raftmq.v1.ScramVerifier\x12\x0f\n\x07replace\x18\x03 \x01(\x08\"l\n\rScramVerifier\x12\x11\n\tmechanism\x18\x01 \x01(\t\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\x12\n\niterations\x18\x03 \x01(\r\x12\x12\n\nstored_key\x18\x04 \x01(\x0c\x12\x12\n\nserver_key\x18\x05 \x01(\x0c\"<\n\x0fSetUserResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"u\n\x1c\x41lterScramCredentialsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\tverifiers\x18\x02 \x03(\x0b\x32\x18.raftmq.v1.ScramVerifier\x12\x1a\n\x12\x64\x65leted_mechanisms\x18\x03 \x03(\t\"J\n\x1d\x41lterScramCredentialsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"?\n\x12\x44\x65leteUserResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x12\n\x10ListUsersRequest\"^\n\x11ListUsersResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1e\n\x05users\x18\x02 \x03(\x0b\x32\x0f.raftmq.v1.User\"K\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x35\n\x11scram_credentials\x18\x02 \x03(\x0b\x32\x1a.raftmq.v1.ScramCredential\"8\n\x0fScramCredential\x12\x11\n\tmechanism\x18\x01 \x01(\t\x12\x12\n\niterations\x18\x02 \x01(\r\"g\n\tAccessKey\x12\x0e\n\x06key_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04seed\x18\x04 \x01(\r\"&\n\x16\x43reateAccessKeyRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"w\n\x17\x43reateAccessKeyResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12!\n\x03key\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.AccessKey\x12\x0e\n\x06secret\x18\x03 \x01(\t\"(\n\x16\x44\x65leteAccessKeyRequest\x12\x0e\n\x06key_id\x18\x01 \x01(\t\"D\n\x17\x44\x65leteAccessKeyResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"%\n\x15ListAccessKeysRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"g\n\x16ListAccessKeysResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\"\n\x04keys\x18\x02 \x03(\x0b\x32\x14.raftmq.v1.AccessKey2\xed\x07\n\x06\x41\x63\x63\x65ss\x12>\n\x05Login\x12\x17.raftmq.v1.LoginRequest\x1a\x18.raftmq.v1.LoginResponse(\x01\x30\x01\x12=\n\x06Logout\x12\x18.raftmq.v1.LogoutRequest\x1a\x19.raftmq.v1.LogoutResponse\x12=\n\x06WhoAmI\x12\x18.raftmq.v1.WhoAmIRequest\x1a\x19.raftmq.v1.WhoAmIResponse\x12@\n\x07SetUser\x12\x19.raftmq.v1.SetUserRequest\x1a\x1a.raftmq.v1.SetUserResponse\x12j\n\x15\x41lterScramCredentials\x12\'.raftmq.v1.AlterScramCredentialsRequest\x1a(.raftmq.v1.AlterScramCredentialsResponse\x12I\n\nDeleteUser\x12\x1c.raftmq.v1.DeleteUserRequest\x1a\x1d.raftmq.v1.DeleteUserResponse\x12\x46\n\tListUsers\x12\x1b.raftmq.v1.ListUsersRequest\x1a\x1c.raftmq.v1.ListUsersResponse\x12X\n\x0f\x43reateAccessKey\x12!.raftmq.v1.CreateAccessKeyRequest\x1a\".raftmq.v1.CreateAccessKeyResponse\x12X\n\x0f\x44\x65leteAccessKey\x12!.raftmq.v1.DeleteAccessKeyRequest\x1a\".raftmq.v1.DeleteAccessKeyResponse\x12U\n\x0eListAccessKeys\x12 .raftmq.v1.ListAccessKeysRequest\x1a!.raftmq.v1.ListAccessKeysResponse\x12\x43\n\x08\x41\x64\x64Rules\x12\x1a.raftmq.v1.AddRulesRequest\x1a\x1b.raftmq.v1.AddRulesResponse\x12L\n\x0bRemoveRules\x12\x1d.raftmq.v1.RemoveRulesRequest\x1a\x1e.raftmq.v1.RemoveRulesResponse\x12\x46\n\tListRules\x12\x1b.raftmq.v1.ListRulesRequest\x1a\x1c.raftmq.v1.ListRulesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,30 +54,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SCRAMVERIFIER']._serialized_end=708
   _globals['_SETUSERRESPONSE']._serialized_start=710
   _globals['_SETUSERRESPONSE']._serialized_end=770
-  _globals['_DELETEUSERREQUEST']._serialized_start=772
-  _globals['_DELETEUSERREQUEST']._serialized_end=805
-  _globals['_DELETEUSERRESPONSE']._serialized_start=807
-  _globals['_DELETEUSERRESPONSE']._serialized_end=870
-  _globals['_LISTUSERSREQUEST']._serialized_start=872
-  _globals['_LISTUSERSREQUEST']._serialized_end=890
-  _globals['_LISTUSERSRESPONSE']._serialized_start=892
-  _globals['_LISTUSERSRESPONSE']._serialized_end=986
-  _globals['_USER']._serialized_start=988
-  _globals['_USER']._serialized_end=1008
-  _globals['_ACCESSKEY']._serialized_start=1010
-  _globals['_ACCESSKEY']._serialized_end=1113
-  _globals['_CREATEACCESSKEYREQUEST']._serialized_start=1115
-  _globals['_CREATEACCESSKEYREQUEST']._serialized_end=1153
-  _globals['_CREATEACCESSKEYRESPONSE']._serialized_start=1155
-  _globals['_CREATEACCESSKEYRESPONSE']._serialized_end=1274
-  _globals['_DELETEACCESSKEYREQUEST']._serialized_start=1276
-  _globals['_DELETEACCESSKEYREQUEST']._serialized_end=1316
-  _globals['_DELETEACCESSKEYRESPONSE']._serialized_start=1318
-  _globals['_DELETEACCESSKEYRESPONSE']._serialized_end=1386
-  _globals['_LISTACCESSKEYSREQUEST']._serialized_start=1388
-  _globals['_LISTACCESSKEYSREQUEST']._serialized_end=1425
-  _globals['_LISTACCESSKEYSRESPONSE']._serialized_start=1427
-  _globals['_LISTACCESSKEYSRESPONSE']._serialized_end=1530
-  _globals['_ACCESS']._serialized_start=1533
-  _globals['_ACCESS']._serialized_end=2430
+  _globals['_ALTERSCRAMCREDENTIALSREQUEST']._serialized_start=772
+  _globals['_ALTERSCRAMCREDENTIALSREQUEST']._serialized_end=889
+  _globals['_ALTERSCRAMCREDENTIALSRESPONSE']._serialized_start=891
+  _globals['_ALTERSCRAMCREDENTIALSRESPONSE']._serialized_end=965
+  _globals['_DELETEUSERREQUEST']._serialized_start=967
+  _globals['_DELETEUSERREQUEST']._serialized_end=1000
+  _globals['_DELETEUSERRESPONSE']._serialized_start=1002
+  _globals['_DELETEUSERRESPONSE']._serialized_end=1065
+  _globals['_LISTUSERSREQUEST']._serialized_start=1067
+  _globals['_LISTUSERSREQUEST']._serialized_end=1085
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1087
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1181
+  _globals['_USER']._serialized_start=1183
+  _globals['_USER']._serialized_end=1258
+  _globals['_SCRAMCREDENTIAL']._serialized_start=1260
+  _globals['_SCRAMCREDENTIAL']._serialized_end=1316
+  _globals['_ACCESSKEY']._serialized_start=1318
+  _globals['_ACCESSKEY']._serialized_end=1421
+  _globals['_CREATEACCESSKEYREQUEST']._serialized_start=1423
+  _globals['_CREATEACCESSKEYREQUEST']._serialized_end=1461
+  _globals['_CREATEACCESSKEYRESPONSE']._serialized_start=1463
+  _globals['_CREATEACCESSKEYRESPONSE']._serialized_end=1582
+  _globals['_DELETEACCESSKEYREQUEST']._serialized_start=1584
+  _globals['_DELETEACCESSKEYREQUEST']._serialized_end=1624
+  _globals['_DELETEACCESSKEYRESPONSE']._serialized_start=1626
+  _globals['_DELETEACCESSKEYRESPONSE']._serialized_end=1694
+  _globals['_LISTACCESSKEYSREQUEST']._serialized_start=1696
+  _globals['_LISTACCESSKEYSREQUEST']._serialized_end=1733
+  _globals['_LISTACCESSKEYSRESPONSE']._serialized_start=1735
+  _globals['_LISTACCESSKEYSRESPONSE']._serialized_end=1838
+  _globals['_ACCESS']._serialized_start=1841
+  _globals['_ACCESS']._serialized_end=2846
 # @@protoc_insertion_point(module_scope)

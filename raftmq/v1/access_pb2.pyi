@@ -272,6 +272,58 @@ class SetUserResponse(_message.Message):
 Global___SetUserResponse: _TypeAlias = SetUserResponse  # noqa: Y015
 
 @_typing.final
+class AlterScramCredentialsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VERIFIERS_FIELD_NUMBER: _builtins.int
+    DELETED_MECHANISMS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """A user name, as in SetUserRequest.name."""
+    @_builtins.property
+    def verifiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramVerifier]:
+        """The credentials to add or replace."""
+
+    @_builtins.property
+    def deleted_mechanisms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The mechanisms whose credentials are deleted."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        verifiers: _abc.Iterable[Global___ScramVerifier] | None = ...,
+        deleted_mechanisms: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_mechanisms", b"deleted_mechanisms", "name", b"name", "verifiers", b"verifiers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterScramCredentialsRequest: _TypeAlias = AlterScramCredentialsRequest  # noqa: Y015
+
+@_typing.final
+class AlterScramCredentialsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterScramCredentialsResponse: _TypeAlias = AlterScramCredentialsResponse  # noqa: Y015
+
+@_typing.final
 class DeleteUserRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -356,19 +408,49 @@ class User(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    SCRAM_CREDENTIALS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    @_builtins.property
+    def scram_credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramCredential]:
+        """The SCRAM mechanisms with which the user can log in."""
+
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        scram_credentials: _abc.Iterable[Global___ScramCredential] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "scram_credentials", b"scram_credentials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class ScramCredential(_message.Message):
+    """The parts of a ScramVerifier that are not secret."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MECHANISM_FIELD_NUMBER: _builtins.int
+    ITERATIONS_FIELD_NUMBER: _builtins.int
+    mechanism: _builtins.str
+    iterations: _builtins.int
+    def __init__(
+        self,
+        *,
+        mechanism: _builtins.str = ...,
+        iterations: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["iterations", b"iterations", "mechanism", b"mechanism"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScramCredential: _TypeAlias = ScramCredential  # noqa: Y015
 
 @_typing.final
 class AccessKey(_message.Message):

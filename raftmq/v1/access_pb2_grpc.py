@@ -62,6 +62,11 @@ class AccessStub:
                 request_serializer=raftmq_dot_v1_dot_access__pb2.SetUserRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_access__pb2.SetUserResponse.FromString,
                 _registered_method=True)
+        self.AlterScramCredentials = channel.unary_unary(
+                '/raftmq.v1.Access/AlterScramCredentials',
+                request_serializer=raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsResponse.FromString,
+                _registered_method=True)
         self.DeleteUser = channel.unary_unary(
                 '/raftmq.v1.Access/DeleteUser',
                 request_serializer=raftmq_dot_v1_dot_access__pb2.DeleteUserRequest.SerializeToString,
@@ -147,6 +152,15 @@ class AccessServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AlterScramCredentials(self, request, context):
+        """Sets or deletes a user's credentials for single SCRAM mechanisms, as Kafka's admin tools do, and
+        ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
+        password. The user is created with the first credential, and deleted with the last.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeleteUser(self, request, context):
         """Deletes a user, with their sessions and access keys.
         """
@@ -227,6 +241,11 @@ def add_AccessServicer_to_server(servicer, server):
                     servicer.SetUser,
                     request_deserializer=raftmq_dot_v1_dot_access__pb2.SetUserRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_access__pb2.SetUserResponse.SerializeToString,
+            ),
+            'AlterScramCredentials': grpc.unary_unary_rpc_method_handler(
+                    servicer.AlterScramCredentials,
+                    request_deserializer=raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsResponse.SerializeToString,
             ),
             'DeleteUser': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteUser,
@@ -384,6 +403,33 @@ class Access:
             '/raftmq.v1.Access/SetUser',
             raftmq_dot_v1_dot_access__pb2.SetUserRequest.SerializeToString,
             raftmq_dot_v1_dot_access__pb2.SetUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AlterScramCredentials(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Access/AlterScramCredentials',
+            raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsRequest.SerializeToString,
+            raftmq_dot_v1_dot_access__pb2.AlterScramCredentialsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,6 +56,11 @@ class AccessStub:
     in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
     Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
     """
+    AlterScramCredentials: _grpc.UnaryUnaryMultiCallable[_access_pb2.AlterScramCredentialsRequest, _access_pb2.AlterScramCredentialsResponse]
+    """Sets or deletes a user's credentials for single SCRAM mechanisms, as Kafka's admin tools do, and
+    ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
+    password. The user is created with the first credential, and deleted with the last.
+    """
     DeleteUser: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]
     """Deletes a user, with their sessions and access keys."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]
@@ -103,6 +108,11 @@ class AccessAsyncStub(AccessStub):
     password, non-administrators must prove that they know the old one, with a session from a Login
     in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
     Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
+    """
+    AlterScramCredentials: _aio.UnaryUnaryMultiCallable[_access_pb2.AlterScramCredentialsRequest, _access_pb2.AlterScramCredentialsResponse]  # type: ignore[assignment]
+    """Sets or deletes a user's credentials for single SCRAM mechanisms, as Kafka's admin tools do, and
+    ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
+    password. The user is created with the first credential, and deleted with the last.
     """
     DeleteUser: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]  # type: ignore[assignment]
     """Deletes a user, with their sessions and access keys."""
@@ -172,6 +182,17 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         password, non-administrators must prove that they know the old one, with a session from a Login
         in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
         Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
+        """
+
+    @_abc_1.abstractmethod
+    def AlterScramCredentials(
+        self,
+        request: _access_pb2.AlterScramCredentialsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.AlterScramCredentialsResponse, _abc.Awaitable[_access_pb2.AlterScramCredentialsResponse]]:
+        """Sets or deletes a user's credentials for single SCRAM mechanisms, as Kafka's admin tools do, and
+        ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
+        password. The user is created with the first credential, and deleted with the last.
         """
 
     @_abc_1.abstractmethod

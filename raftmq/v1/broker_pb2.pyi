@@ -1432,6 +1432,7 @@ class GetServerInfoResponse(_message.Message):
       `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
+      AlterScramCredentials and `User.scram_credentials`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     """
     boot_count: _builtins.int

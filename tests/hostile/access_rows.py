@@ -33,6 +33,12 @@ def access_rows() -> Iterator[Row]:
     yield change("verifiers twice", "verifiers", verifiers=verifiers)
     yield row(f"{ACCESS}/SetUser", "no verifiers", access_pb2.SetUserRequest(name="u"), "INVALID_ARGUMENT", "verifiers")
     yield change("a password for nobody", "name", "NOT_FOUND", replace=True)
+    alter, method = access_pb2.AlterScramCredentialsRequest, f"{ACCESS}/AlterScramCredentials"
+    yield row(method, "no name", alter(verifiers=verifiers), "INVALID_ARGUMENT", "name")
+    yield row(method, "no change", alter(name="u"), "INVALID_ARGUMENT", "verifiers")
+    yield row(method, "verifiers twice", alter(name="u", verifiers=verifiers * 2), "INVALID_ARGUMENT", "verifiers")
+    unknown = alter(name="nobody", deleted_mechanisms=["SCRAM-SHA-256"])
+    yield row(method, "an unknown user", unknown, "NOT_FOUND", "deleted_mechanisms")
     yield row(f"{ACCESS}/Logout", "no token", access_pb2.LogoutRequest(), "INVALID_ARGUMENT", "token")
     yield row(f"{ACCESS}/DeleteUser", "no name", access_pb2.DeleteUserRequest(), "INVALID_ARGUMENT", "name")
     yield row(f"{ACCESS}/DeleteUser", "nobody", access_pb2.DeleteUserRequest(name="nobody"), "NOT_FOUND", "name")

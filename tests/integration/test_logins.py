@@ -18,7 +18,20 @@ import jwt
 import pytest
 from botocore.exceptions import ClientError
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    AdminClient,
+    NewTopic,
+    ResourcePatternType,
+    ResourceType,
+    ScramCredentialInfo,
+    ScramMechanism,
+    UserScramCredentialDeletion,
+    UserScramCredentialUpsertion,
+)
 from pamqp.commands import Queue
 from yarl import URL
 
@@ -424,3 +437,75 @@ async def test_the_console_knows_its_users(home: Home) -> None:
         async with browser.get("/api/session", headers={"Cookie": cookie.partition(";")[0]}) as answer:
             assert (await answer.json())["needsLogin"]
             assert "Max-Age=0" in answer.headers["Set-Cookie"]
+
+
+def _kafka(home: Home, node: int, mechanism: str, settings: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "bootstrap.servers": f"localhost:{home.config.nodes[node].kafka_port}",
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(home.folder / "certs" / "ca.pem"),
+        "sasl.mechanism": mechanism,
+        **settings,
+    }
+
+
+def _with_token(home: Home, user: str, lifetime_s: int = 600, **settings: Any) -> dict[str, Any]:
+    claims = {"iss": "test", "aud": "raftmq", "sub": user, "exp": int(time.time()) + lifetime_s}
+    token = jwt.encode(claims, ISSUER_KEY, "ES256")
+    return _kafka(home, 0, "OAUTHBEARER", {"oauth_cb": lambda _: (token, time.time() + 600), **settings})
+
+
+def _first_error(settings: dict[str, Any], topic: str) -> Any:
+    """Produce one record, and return its delivery error or the first error of the connection."""
+    errors: list[Any] = []
+    producer = Producer(settings | {"error_cb": errors.append})
+    producer.produce(topic, b"record", on_delivery=lambda error, _: errors.append(error))
+    while not errors:
+        producer.poll(0.1)
+    producer.purge()
+    producer.close()
+    return errors[0] and errors[0].code()
+
+
+def test_kafkas_admin_client_manages_users_and_acls_with_a_token(home: Home) -> None:
+    home.done("topic", "create", "ledger.eu")
+    admin = AdminClient(_with_token(home, "admin"))
+    admin.poll(0)
+
+    def results(futures: dict[Any, Any]) -> list[Any]:
+        return [future.result(60) for future in futures.values()]
+
+    credential = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 8_192)
+    results(admin.alter_user_scram_credentials([UserScramCredentialUpsertion("clerk", credential, PASSWORD.encode())]))
+    (described,) = results(admin.describe_user_scram_credentials(["clerk"]))
+    assert [(one.mechanism, one.iterations) for one in described.scram_credential_infos] == [
+        (ScramMechanism.SCRAM_SHA_512, 8_192)
+    ]
+
+    def binding(host: str) -> AclBinding:
+        resource = (ResourceType.TOPIC, "ledger.", ResourcePatternType.PREFIXED)
+        return AclBinding(*resource, "User:clerk", host, AclOperation.WRITE, AclPermissionType.ALLOW)
+
+    with pytest.raises(KafkaException, match="the host must be"):
+        results(admin.create_acls([binding("10.0.0.1")]))
+    results(admin.create_acls([binding("*")]))
+    anything = (ResourceType.ANY, None, ResourcePatternType.ANY)
+    of_clerk = AclBindingFilter(*anything, "User:clerk", None, AclOperation.ANY, AclPermissionType.ANY)
+    assert admin.describe_acls(of_clerk).result(60) == [binding("*")]
+    as_clerk = {"sasl.username": "clerk", "sasl.password": PASSWORD}
+    for mechanism in ("SCRAM-SHA-512", "PLAIN"):
+        assert _first_error(_kafka(home, 1, mechanism, as_clerk), "ledger.eu") is None
+    clerk = AdminClient(_kafka(home, 1, "PLAIN", as_clerk))
+    with pytest.raises(KafkaException, match="CLUSTER_AUTHORIZATION_FAILED"):
+        results(clerk.delete_acls([of_clerk]))
+    with pytest.raises(KafkaException, match="CLUSTER_AUTHORIZATION_FAILED"):
+        results(clerk.alter_user_scram_credentials([UserScramCredentialUpsertion("admin", credential, b"taken over")]))
+
+    assert results(admin.delete_acls([of_clerk])) == [[binding("*")]]
+    assert admin.describe_acls(of_clerk).result(60) == []
+    results(admin.alter_user_scram_credentials([UserScramCredentialDeletion("clerk", ScramMechanism.SCRAM_SHA_512)]))
+    assert _first_error(_kafka(home, 2, "SCRAM-SHA-512", as_clerk), "ledger.eu") == KafkaError._AUTHENTICATION
+
+
+def test_an_expired_token_does_not_sign_in_a_kafka_client(home: Home) -> None:
+    assert _first_error(_with_token(home, "admin", lifetime_s=-600), "any") == KafkaError._AUTHENTICATION

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 {imports}
 '''
-_KAFKA_TYPES = {"bool": "bool", "string": "str", "bytes": "bytes", "uuid": "UUID"}
+_KAFKA_TYPES = {"bool": "bool", "string": "str", "bytes": "bytes", "uuid": "UUID", "float64": "float"}
 _AMQP_TYPES = {"b": "bool", "s": "str", "r": "bytes", "S": "bytes", "F": "Table"}
 
 
@@ -37,7 +37,7 @@ def _kafka_classes(name: str, fields: tuple[Field, ...]) -> Iterator[str]:
     types = {}
     for field in fields:
         if isinstance(field.kind, tuple):
-            kind = name + class_name(field.name).removesuffix("s")
+            kind = name + class_name(field.name.replace("entries", "entry")).removesuffix("s")
             yield from _kafka_classes(kind, field.kind)
         else:
             kind = _KAFKA_TYPES.get(field.kind, "int")

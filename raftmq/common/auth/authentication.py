@@ -186,7 +186,7 @@ class Authenticator:
             self.note_failure(name, address)
             raise Unauthenticated(WRONG)
         self._limits.check(name, address)
-        mechanism = next(iter(MECHANISMS))
+        mechanism = next((one for one in MECHANISMS if self._users().verifier(name, one)), next(iter(MECHANISMS)))
         # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
         async with self._hashing:
             self._limits.check(name, address)
@@ -274,6 +274,26 @@ class Authenticator:
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
         version = self._users().version(caller.name)
         return self.sign_in(SessionKind.PASSWORD, caller.name, version, lifetime_s=lifetime_s)
+
+    @property
+    def accepts_tokens(self) -> bool:
+        """Whether an issuer of JSON Web Tokens is configured."""
+        return self._tokens is not None
+
+    async def sign_in_by_token(self, token: str, claimed_name: str = "") -> SignedIn:
+        """Authenticate a connection by a JSON Web Token, which then serves as its session until it expires.
+
+        Raises Unauthenticated, also if `claimed_name` is given and is not the token's user.
+        """
+        if self._tokens is None:
+            raise Unauthenticated("no token issuers are configured")
+        identity = await self._tokens.verify(token)
+        caller = Caller.user(identity.name, 0)
+        if not caller.name:
+            raise Unauthenticated("the token does not contain a valid user name")
+        if claimed_name not in ("", caller.name):
+            raise Unauthenticated("signing in on behalf of another user is not supported")
+        return SignedIn(caller, token, int(identity.expires_s))
 
     def remaining_ms(self, signed_in: SignedIn) -> int:
         return max(0, int((signed_in.expires_s - self._clock()) * 1000))

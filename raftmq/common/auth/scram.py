@@ -60,7 +60,12 @@ class Verifier:
 def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: int = ITERATIONS) -> Verifier:
     """Derive a verifier, which takes some milliseconds by design. An empty `salt` is replaced by a random one."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
-    client_key, server_key = _keys(mechanism, password, salt, iterations)
+    return verifier_of_salted_password(mechanism, _salted(mechanism, password, salt, iterations), salt, iterations)
+
+
+def verifier_of_salted_password(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> Verifier:
+    """Derive a verifier from a password that the client has already hashed with this salt and iteration count."""
+    client_key, server_key = _keys(mechanism, salted)
     return Verifier(mechanism, salt, iterations, _hash(mechanism, client_key), server_key)
 
 
@@ -71,7 +76,7 @@ def make_verifiers(password: str) -> tuple[Verifier, ...]:
 
 def matches(verifier: Verifier, password: str) -> bool:
     """Return whether `password` matches the verifier. This takes some milliseconds by design."""
-    client_key, _ = _keys(verifier.mechanism, password, verifier.salt, verifier.iterations)
+    client_key, _ = _keys(verifier.mechanism, _salted(verifier.mechanism, password, verifier.salt, verifier.iterations))
     return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
 
 
@@ -113,7 +118,7 @@ class ClientExchange:
             )
         last = b"c=biws,r=" + nonce
         said = b",".join((self._bare, challenge, last))
-        client_key, server_key = _keys(self._mechanism, self._password, salt, iterations)
+        client_key, server_key = _keys(self._mechanism, _salted(self._mechanism, self._password, salt, iterations))
         signature = _mac(self._mechanism, _hash(self._mechanism, client_key), said)
         self._signature = _mac(self._mechanism, server_key, said)
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
@@ -180,9 +185,12 @@ class ServerExchange:
         return b"v=" + base64.b64encode(_mac(self._mechanism, verifier.server_key, said))
 
 
-def _keys(mechanism: str, password: str, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
-    """Derive the client key and the server key."""
-    salted = hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
+def _salted(mechanism: str, password: str, salt: bytes, iterations: int) -> bytes:
+    return hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
+
+
+def _keys(mechanism: str, salted: bytes) -> tuple[bytes, bytes]:
+    """Derive the client key and the server key from the salted password."""
     return _mac(mechanism, salted, b"Client Key"), _mac(mechanism, salted, b"Server Key")
 
 

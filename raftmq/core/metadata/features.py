@@ -27,7 +27,7 @@ from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, 
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
-from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
@@ -80,6 +80,7 @@ SEALS = 13  # all nodes seal the headers that they vouch for, so a secured clust
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
 SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
+SINGLE_VERIFIERS = 13  # a user may have a password verifier for only one SCRAM mechanism
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired producer may resume at any of them
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
@@ -106,6 +107,8 @@ def needed_for(event: Event) -> int:
         return SEALS
     if isinstance(event, SessionEnded):
         return LOGOUTS
+    if isinstance(event, UserSet) and len(event.verifiers) == 1:
+        return SINGLE_VERIFIERS
     if isinstance(event, UserEvent | RulesSet):
         return USERS
     if isinstance(event, PartitionsAdded):

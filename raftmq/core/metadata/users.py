@@ -48,7 +48,7 @@ class UserSet:
     deleted and added again stay invalid.
     """
     verifiers: tuple[Verifier, ...]
-    """One password verifier for each SCRAM mechanism."""
+    """One password verifier for each SCRAM mechanism. Kafka's admin tools can leave a user with only one of them."""
 
 
 @frozen
@@ -202,7 +202,35 @@ def set_user(
         raise NotFound(f"there is no user {name} with a password", field="name")
     if not is_known and known is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
-    if known is None and len(image.users.by_name) >= USERS_MAX:
+    return _user_set(image, name, verifiers, secret)
+
+
+def alter_verifiers(
+    image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], deleted: Sequence[str], secret: bytes
+) -> Sequence[UserEvent]:
+    """Set or delete a user's verifiers for some SCRAM mechanisms, and keep the others.
+
+    The user is added with the first verifier and deleted with the last. Raises the errors of ``set_user``, for
+    ``raftmq.v1.AlterScramCredentialsRequest``.
+    """
+    check_name(name, "name")
+    named = [*(verifier.mechanism for verifier in verifiers), *deleted]
+    if not named or len(set(named)) < len(named) or not MECHANISMS.keys() >= set(named):
+        raise InvalidArgument(f"must name {' or '.join(MECHANISMS)} or both, each only once", field="verifiers")
+    _check_each(verifiers)
+    present = [verifier for mechanism in MECHANISMS if (verifier := image.users.verifier(name, mechanism))]
+    if missing := set(deleted) - {verifier.mechanism for verifier in present}:
+        raise NotFound(f"user {name} has no credential for {min(missing)}", field="deleted_mechanisms")
+    after = [*verifiers, *(verifier for verifier in present if verifier.mechanism not in named)]
+    if not after:
+        return [UserDeleted(name)]
+    if set(after) == set(present):
+        return []  # salts are random, so this is a retry of the same request
+    return _user_set(image, name, tuple(sorted(after, key=lambda verifier: verifier.mechanism)), secret)
+
+
+def _user_set(image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes) -> list[UserEvent]:
+    if name not in image.users.by_name and len(image.users.by_name) >= USERS_MAX:
         raise PreconditionFailed(
             f"the cluster has reached the limit of {USERS_MAX} users: delete some first", field="name"
         )
@@ -267,6 +295,10 @@ def check_name(name: str, where: str) -> None:
 def _check(verifiers: Sequence[Verifier]) -> None:
     if sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
         raise InvalidArgument(f"must have one SCRAM verifier for each of {', '.join(MECHANISMS)}", field="verifiers")
+    _check_each(verifiers)
+
+
+def _check_each(verifiers: Sequence[Verifier]) -> None:
     for number, verifier in enumerate(verifiers):
         size = 32 if verifier.mechanism == "SCRAM-SHA-256" else 64
         where = f"verifiers[{number}]"

@@ -15,7 +15,7 @@ from typing import Any
 from raftmq.common.auth.access_keys import new_key_id, secret_of
 from raftmq.common.auth.authentication import Authenticator, SignedIn
 from raftmq.common.auth.rules import EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
-from raftmq.common.auth.scram import Verifier
+from raftmq.common.auth.scram import MECHANISMS, Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.common.protobuf import from_message
@@ -23,6 +23,8 @@ from raftmq.core.metadata.acls import add_rules, remove_rules
 from raftmq.core.metadata.users import (
     SECRET_BYTES,
     AccessKeyMade,
+    Users,
+    alter_verifiers,
     check_name,
     delete_user,
     end_session,
@@ -67,6 +69,7 @@ class AccessService:
             "Access.Logout": by_controller(self.logout, token="token"),  # noqa: S106  the name of a field
             "Access.WhoAmI": MethodHandler(self.who_am_i, reads=True),
             "Access.SetUser": by_controller(self.set_user, name="user"),
+            "Access.AlterScramCredentials": by_controller(self.alter_scram_credentials, name="user"),
             "Access.DeleteUser": by_controller(self.delete_user, name="user"),
             "Access.ListUsers": MethodHandler(self.list_users, reads=True),
             "Access.CreateAccessKey": by_controller(self.create_key, user="user"),
@@ -145,6 +148,16 @@ class AccessService:
         )
         return access_pb2.SetUserResponse(header=self._view.controller_header())
 
+    async def alter_scram_credentials(
+        self, request: access_pb2.AlterScramCredentialsRequest, context: CallContext
+    ) -> access_pb2.AlterScramCredentialsResponse:
+        verifiers = tuple(from_message(Verifier, verifier) for verifier in request.verifiers)
+        secret = secrets.token_bytes(SECRET_BYTES)
+        await self._view.decide(
+            lambda image: alter_verifiers(image, request.name, verifiers, request.deleted_mechanisms, secret), context
+        )
+        return access_pb2.AlterScramCredentialsResponse(header=self._view.controller_header())
+
     async def delete_user(
         self, request: access_pb2.DeleteUserRequest, context: CallContext
     ) -> access_pb2.DeleteUserResponse:
@@ -155,7 +168,8 @@ class AccessService:
         self, _request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
-        users = [access_pb2.User(name=name) for name in self._view.controller.image.users.names()]
+        known = self._view.controller.image.users
+        users = [access_pb2.User(name=name, scram_credentials=_credentials(known, name)) for name in known.names()]
         return access_pb2.ListUsersResponse(header=self._view.controller_header(), users=users)
 
     # -- access keys -------------------------------------------------------------------------------------------------
@@ -220,6 +234,11 @@ class AccessService:
             are_enforced=authorizer is not None,
             administrators=() if authorizer is None else sorted(authorizer.permissions.administrators),
         )
+
+
+def _credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
+    verifiers = (users.verifier(name, mechanism) for mechanism in MECHANISMS)
+    return [access_pb2.ScramCredential(mechanism=one.mechanism, iterations=one.iterations) for one in verifiers if one]
 
 
 def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:

@@ -13,6 +13,8 @@ from google.protobuf.message import Message
 
 if TYPE_CHECKING:
     from raftmq.v1.access_pb2 import (
+        AlterScramCredentialsRequest,
+        AlterScramCredentialsResponse,
         ListUsersRequest,
         ListUsersResponse,
         LogoutRequest,
@@ -25,14 +27,20 @@ if TYPE_CHECKING:
         AlterTopicResponse,
         CreateTopicRequest,
         CreateTopicResponse,
+        DeleteQuotaRequest,
+        DeleteQuotaResponse,
         DeleteRecordsRequest,
         DeleteRecordsResponse,
         DeleteTopicRequest,
         DeleteTopicResponse,
         DescribeTopicRequest,
         DescribeTopicResponse,
+        ListQuotasRequest,
+        ListQuotasResponse,
         ListTopicsRequest,
         ListTopicsResponse,
+        SetQuotaRequest,
+        SetQuotaResponse,
     )
     from raftmq.v1.broker_pb2 import (
         DescribeProducersRequest,
@@ -135,7 +143,14 @@ if TYPE_CHECKING:
         SetGroupRequest,
         SetGroupResponse,
     )
-    from raftmq.v1.rules_pb2 import AddRulesRequest, AddRulesResponse, ListRulesRequest, ListRulesResponse
+    from raftmq.v1.rules_pb2 import (
+        AddRulesRequest,
+        AddRulesResponse,
+        ListRulesRequest,
+        ListRulesResponse,
+        RemoveRulesRequest,
+        RemoveRulesResponse,
+    )
     from raftmq.v1.transactions_pb2 import (
         AbortTransactionRequest,
         AbortTransactionResponse,
@@ -180,6 +195,9 @@ CREATE_TOPIC: Rpc[CreateTopicRequest, CreateTopicResponse] = Rpc("/raftmq.v1.Adm
 ALTER_TOPIC: Rpc[AlterTopicRequest, AlterTopicResponse] = Rpc("/raftmq.v1.Admin/AlterTopic")
 DELETE_TOPIC: Rpc[DeleteTopicRequest, DeleteTopicResponse] = Rpc("/raftmq.v1.Admin/DeleteTopic")
 LIST_TOPICS: Rpc[ListTopicsRequest, ListTopicsResponse] = Rpc("/raftmq.v1.Admin/ListTopics")
+SET_QUOTA: Rpc[SetQuotaRequest, SetQuotaResponse] = Rpc("/raftmq.v1.Admin/SetQuota")
+DELETE_QUOTA: Rpc[DeleteQuotaRequest, DeleteQuotaResponse] = Rpc("/raftmq.v1.Admin/DeleteQuota")
+LIST_QUOTAS: Rpc[ListQuotasRequest, ListQuotasResponse] = Rpc("/raftmq.v1.Admin/ListQuotas")
 DESCRIBE_TOPIC: Rpc[DescribeTopicRequest, DescribeTopicResponse] = Rpc("/raftmq.v1.Admin/DescribeTopic")
 DELETE_RECORDS: Rpc[DeleteRecordsRequest, DeleteRecordsResponse] = Rpc("/raftmq.v1.Admin/DeleteRecords")
 
@@ -234,8 +252,12 @@ DELETE_CONSUMER_GROUP: Rpc[DeleteConsumerGroupRequest, DeleteConsumerGroupRespon
 
 LOGOUT: Rpc[LogoutRequest, LogoutResponse] = Rpc("/raftmq.v1.Access/Logout")
 SET_USER: Rpc[SetUserRequest, SetUserResponse] = Rpc("/raftmq.v1.Access/SetUser")
+ALTER_SCRAM_CREDENTIALS: Rpc[AlterScramCredentialsRequest, AlterScramCredentialsResponse] = Rpc(
+    "/raftmq.v1.Access/AlterScramCredentials"
+)
 LIST_USERS: Rpc[ListUsersRequest, ListUsersResponse] = Rpc("/raftmq.v1.Access/ListUsers")
 ADD_RULES: Rpc[AddRulesRequest, AddRulesResponse] = Rpc("/raftmq.v1.Access/AddRules")
+REMOVE_RULES: Rpc[RemoveRulesRequest, RemoveRulesResponse] = Rpc("/raftmq.v1.Access/RemoveRules")
 LIST_RULES: Rpc[ListRulesRequest, ListRulesResponse] = Rpc("/raftmq.v1.Access/ListRules")
 
 COUNT_DEAD_LETTERS: Rpc[CountDeadLettersRequest, CountDeadLettersResponse] = Rpc(

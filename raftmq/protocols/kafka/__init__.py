@@ -8,7 +8,7 @@
     request_handler    header, authentication check, dispatch and response encoding
     session, sasl      the client context, and SASL authentication
     encoding, api      the codec for all versions of a message
-    messages           the supported messages, with group_messages and transaction_messages
+    messages           the supported messages, with those in the other *_messages modules
     requests           the types of decoded requests (generated)
     errors             Kafka's error code for each broker error
     records            Produce and ListOffsets, with batch_merging and timestamp_search
@@ -18,6 +18,10 @@
     topics             Metadata and topic administration
     configs            topic and broker configs; topic_configs maps them to settings, and config_catalog lists the rest
     admin              DeleteRecords, OffsetDelete, log directories and DescribeCluster
+    acl_admin          ACL administration; acl_mapping translates between Kafka's ACLs and raftmq's rules
+    quota_admin        client quotas
+    scram_admin        the SCRAM credentials of users
+    reassignments      partition reassignments, as replica moves
     find_coordinator   FindCoordinator
     groups             the classic consumer group protocol; classic_group is the state of one group
     consumer_protocol  the KIP-848 consumer group protocol; topic_patterns matches its subscriptions

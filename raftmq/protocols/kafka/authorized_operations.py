@@ -15,6 +15,7 @@ NOT_REQUESTED = -(2**31)
 class AclOperation(IntEnum):
     """Kafka's ACL operations. Each value is the position of a bit."""
 
+    ALL = 2
     READ = 3
     WRITE = 4
     CREATE = 5

@@ -28,7 +28,7 @@ Read = Callable[[bytes, int], tuple[Any, int]]
 """A function from (data, position) to (value, next position). It can raise Malformed, struct.error or IndexError."""
 Write = Callable[[Any, list[bytes]], None]
 
-_NUMBERS = {"bool": ">?", "int8": ">b", "int16": ">h", "int32": ">i", "int64": ">q"}
+_NUMBERS = {"bool": ">?", "int8": ">b", "int16": ">h", "int32": ">i", "int64": ">q", "float64": ">d"}
 _LINE = re.compile(r"(\w+): ([\w\[\]{}]+)(\?)?(?:@(\d+)(?:-(\d+))?)?(?:=(-?\w+))?")
 _ANY_VERSION = 2**15 - 1
 _VARINT_BYTES_MAX = 5

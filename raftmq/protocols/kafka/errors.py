@@ -59,19 +59,25 @@ class ErrorCode(IntEnum):
     INVALID_TRANSACTION_TIMEOUT = 50
     CONCURRENT_TRANSACTIONS = 51
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
+    SECURITY_DISABLED = 54
     OPERATION_NOT_ATTEMPTED = 55
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
+    REASSIGNMENT_IN_PROGRESS = 60
     NON_EMPTY_GROUP = 68
     GROUP_ID_NOT_FOUND = 69
     MEMBER_ID_REQUIRED = 79
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
+    NO_REASSIGNMENT_IN_PROGRESS = 85
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
     UNSTABLE_OFFSET_COMMIT = 88
     PRODUCER_FENCED = 90
+    RESOURCE_NOT_FOUND = 91
+    DUPLICATE_RESOURCE = 92
+    UNACCEPTABLE_CREDENTIAL = 93
     UNKNOWN_TOPIC_ID = 100
     TRANSACTIONAL_ID_NOT_FOUND = 105
     FENCED_MEMBER_EPOCH = 110
@@ -139,6 +145,14 @@ def code_of(error: RaftmqError) -> ErrorCode:
         is_certain = error.outcome is Outcome.NOT_APPLIED
         return ErrorCode.NOT_LEADER_OR_FOLLOWER if is_certain else ErrorCode.REQUEST_TIMED_OUT
     return ErrorCode.UNKNOWN_SERVER_ERROR
+
+
+def admin_error(error: RaftmqError, code: ErrorCode | None = None) -> dict[str, object]:
+    """Return the error fields of a response to an admin request about the whole cluster."""
+    if code is None:
+        is_policy = isinstance(error, errors.PreconditionFailed | errors.ClusterTooOld)
+        code = ErrorCode.POLICY_VIOLATION if is_policy else code_of(error)
+    return {"error_code": code, "error_message": error.message}
 
 
 def reading_code(error: RaftmqError) -> ErrorCode:

@@ -12,6 +12,7 @@ from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.kafka.acl_admin import AclHandlers
 from raftmq.protocols.kafka.admin import AdminHandlers
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.configs import ConfigHandlers
@@ -23,9 +24,12 @@ from raftmq.protocols.kafka.group_admin import GroupToolHandlers
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
 from raftmq.protocols.kafka.groups import GroupHandlers
 from raftmq.protocols.kafka.offsets import OffsetHandlers
+from raftmq.protocols.kafka.quota_admin import QuotaHandlers
+from raftmq.protocols.kafka.reassignments import ReassignmentHandlers
 from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.request_handler import Handler
 from raftmq.protocols.kafka.sasl import SaslHandlers
+from raftmq.protocols.kafka.scram_admin import ScramHandlers
 from raftmq.protocols.kafka.session import Address
 from raftmq.protocols.kafka.topics import TopicHandlers, default_policy
 from raftmq.protocols.kafka.transaction_admin import TransactionToolHandlers
@@ -53,6 +57,8 @@ class KafkaHandlers:
         self._groups = groups = GroupHandlers(coordinators)
         self._members = members = MemberHandlers(coordinators)
         offsets, tools = OffsetHandlers(coordinators, groups), GroupToolHandlers(coordinators, groups, members)
+        acls, quotas, users = AclHandlers(view), QuotaHandlers(view), ScramHandlers(view)
+        moves = ReassignmentHandlers(view)
         self.table: Mapping[ApiKey, Handler] = {
             ApiKey.PRODUCE: records.produce,
             ApiKey.FETCH: FetchHandler(view).fetch,
@@ -79,6 +85,15 @@ class KafkaHandlers:
             ApiKey.DESCRIBE_CONFIGS: configs.describe_configs,
             ApiKey.ALTER_CONFIGS: configs.alter_configs,
             ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.incremental_alter_configs,
+            ApiKey.DESCRIBE_ACLS: acls.describe_acls,
+            ApiKey.CREATE_ACLS: acls.create_acls,
+            ApiKey.DELETE_ACLS: acls.delete_acls,
+            ApiKey.DESCRIBE_CLIENT_QUOTAS: quotas.describe_client_quotas,
+            ApiKey.ALTER_CLIENT_QUOTAS: quotas.alter_client_quotas,
+            ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: users.describe_user_scram_credentials,
+            ApiKey.ALTER_USER_SCRAM_CREDENTIALS: users.alter_user_scram_credentials,
+            ApiKey.ALTER_PARTITION_REASSIGNMENTS: moves.alter_partition_reassignments,
+            ApiKey.LIST_PARTITION_REASSIGNMENTS: moves.list_partition_reassignments,
             ApiKey.FIND_COORDINATOR: FindCoordinatorHandler(view, address_of).find_coordinator,
             ApiKey.JOIN_GROUP: groups.join_group,
             ApiKey.SYNC_GROUP: groups.sync_group,

@@ -8,6 +8,7 @@ offered from version 0, as in Kafka, although batches in the format before versi
 from __future__ import annotations
 
 from raftmq.protocols.kafka.api import Api, ApiKey
+from raftmq.protocols.kafka.cluster_admin_messages import CLUSTER_ADMIN_APIS
 from raftmq.protocols.kafka.group_messages import GROUP_APIS
 from raftmq.protocols.kafka.transaction_messages import TRANSACTION_APIS
 
@@ -358,6 +359,7 @@ _APIS = [
             is_fenced: bool@2
         cluster_authorized_operations: int32=-2147483648
     """),
+    *CLUSTER_ADMIN_APIS,
     *GROUP_APIS,
     *TRANSACTION_APIS,
 ]  # fmt: skip

@@ -342,6 +342,44 @@ class TxnOffsetCommit(Protocol):
     topics: Sequence[TxnOffsetCommitTopic]
 
 
+class DescribeAcls(Protocol):
+    resource_type_filter: int
+    resource_name_filter: str | None
+    pattern_type_filter: int
+    principal_filter: str | None
+    host_filter: str | None
+    operation: int
+    permission_type: int
+
+
+class CreateAclsCreation(Protocol):
+    resource_type: int
+    resource_name: str
+    resource_pattern_type: int
+    principal: str
+    host: str
+    operation: int
+    permission_type: int
+
+
+class CreateAcls(Protocol):
+    creations: Sequence[CreateAclsCreation]
+
+
+class DeleteAclsFilter(Protocol):
+    resource_type_filter: int
+    resource_name_filter: str | None
+    pattern_type_filter: int
+    principal_filter: str | None
+    host_filter: str | None
+    operation: int
+    permission_type: int
+
+
+class DeleteAcls(Protocol):
+    filters: Sequence[DeleteAclsFilter]
+
+
 class DescribeConfigsResource(Protocol):
     resource_type: int
     resource_name: str
@@ -420,6 +458,32 @@ class IncrementalAlterConfigs(Protocol):
     validate_only: bool
 
 
+class AlterPartitionReassignmentsTopicPartition(Protocol):
+    partition_index: int
+    replicas: Sequence[int] | None
+
+
+class AlterPartitionReassignmentsTopic(Protocol):
+    name: str
+    partitions: Sequence[AlterPartitionReassignmentsTopicPartition]
+
+
+class AlterPartitionReassignments(Protocol):
+    timeout_ms: int
+    allow_replication_factor_change: bool
+    topics: Sequence[AlterPartitionReassignmentsTopic]
+
+
+class ListPartitionReassignmentsTopic(Protocol):
+    name: str
+    partition_indexes: Sequence[int]
+
+
+class ListPartitionReassignments(Protocol):
+    timeout_ms: int
+    topics: Sequence[ListPartitionReassignmentsTopic] | None
+
+
 class OffsetDeleteTopicPartition(Protocol):
     partition_index: int
 
@@ -432,6 +496,64 @@ class OffsetDeleteTopic(Protocol):
 class OffsetDelete(Protocol):
     group_id: str
     topics: Sequence[OffsetDeleteTopic]
+
+
+class DescribeClientQuotasComponent(Protocol):
+    entity_type: str
+    match_type: int
+    match: str | None
+
+
+class DescribeClientQuotas(Protocol):
+    components: Sequence[DescribeClientQuotasComponent]
+    strict: bool
+
+
+class AlterClientQuotasEntryEntity(Protocol):
+    entity_type: str
+    entity_name: str | None
+
+
+class AlterClientQuotasEntryOp(Protocol):
+    key: str
+    value: float
+    remove: bool
+
+
+class AlterClientQuotasEntry(Protocol):
+    entity: Sequence[AlterClientQuotasEntryEntity]
+    ops: Sequence[AlterClientQuotasEntryOp]
+
+
+class AlterClientQuotas(Protocol):
+    entries: Sequence[AlterClientQuotasEntry]
+    validate_only: bool
+
+
+class DescribeUserScramCredentialsUser(Protocol):
+    name: str
+
+
+class DescribeUserScramCredentials(Protocol):
+    users: Sequence[DescribeUserScramCredentialsUser] | None
+
+
+class AlterUserScramCredentialsDeletion(Protocol):
+    name: str
+    mechanism: int
+
+
+class AlterUserScramCredentialsUpsertion(Protocol):
+    name: str
+    mechanism: int
+    iterations: int
+    salt: bytes
+    salted_password: bytes
+
+
+class AlterUserScramCredentials(Protocol):
+    deletions: Sequence[AlterUserScramCredentialsDeletion]
+    upsertions: Sequence[AlterUserScramCredentialsUpsertion]
 
 
 class DescribeCluster(Protocol):

@@ -1,7 +1,8 @@
-"""SASL authentication for Kafka clients, with PLAIN or SCRAM. A TLS client certificate can be used instead.
+"""SASL authentication for Kafka clients, with PLAIN, SCRAM or OAUTHBEARER. A TLS client certificate works instead.
 
 Users and passwords are those of the cluster. A login lasts as long as a gRPC session. It ends early if the user is
-deleted or gets a new password, and the connection is then closed.
+deleted or gets a new password, and the connection is then closed. A login with a JSON Web Token lasts until the token
+expires.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.sasl import PLAIN, parse_plain
+from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
 
 if TYPE_CHECKING:
     from raftmq.protocols.kafka import requests
@@ -34,6 +35,8 @@ class SaslHandlers:
 
     async def sasl_handshake(self, request: requests.SaslHandshake, version: int, session: Session) -> Response:
         mechanisms = [*MECHANISMS, PLAIN] if session.accepts_passwords else [*MECHANISMS]
+        if session.accepts_passwords and self._authenticator.accepts_tokens:  # A token is as secret as a password.
+            mechanisms.append(OAUTHBEARER)
         is_known = request.mechanism in mechanisms
         session.mechanism, session.login = request.mechanism if is_known else "", None
         session.speaks_sasl = version == 0
@@ -49,6 +52,9 @@ class SaslHandlers:
                 )
             if session.mechanism == PLAIN:
                 response, login = b"", await self._by_password(request.auth_bytes, session)
+            elif session.mechanism == OAUTHBEARER:
+                token, name = parse_oauthbearer(request.auth_bytes)
+                response, login = b"", await self._authenticator.sign_in_by_token(token, name)
             elif session.login is None:
                 await self._view.until_replayed(CallContext.starting(WAIT_MS, session.caller))
                 # A user who was added a moment ago, through another node, can sign in here at once.

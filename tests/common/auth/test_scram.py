@@ -98,7 +98,7 @@ def test_librdkafka_before_2_6_1_signs_in() -> None:
     server = ServerExchange("SCRAM-SHA-256", b"n,,n=billing,r=half")
     challenge = server.challenge(verifier)
     last = b"c=biws,r=half" + challenge.partition(b",")[0].removeprefix(b"r=")
-    client_key, _ = scram._keys("SCRAM-SHA-256", "right", verifier.salt, 4096)
+    client_key, _ = scram._keys("SCRAM-SHA-256", scram._salted("SCRAM-SHA-256", "right", verifier.salt, 4096))
     said = b",".join((b"n=billing,r=half", challenge, last))
     signature = scram._mac("SCRAM-SHA-256", verifier.stored_key, said)
     proof = last + b",p=" + base64.b64encode(scram._xor(client_key, signature))

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.auth.scram import Verifier, make_verifiers
+from raftmq.common.auth.scram import Verifier, make_verifier, make_verifiers
+from raftmq.core.metadata import features
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import (
@@ -12,7 +13,9 @@ from raftmq.core.metadata.users import (
     ENDED_MAX,
     ClusterSecretSet,
     UserDeleted,
+    Users,
     UserSet,
+    alter_verifiers,
     delete_user,
     end_session,
     set_user,
@@ -123,3 +126,14 @@ def test_secrets_are_in_no_text_and_yet_in_the_digest(image: MetadataImage) -> N
     assert [secret for secret in secrets if repr(secret)[2:-1] in text or secret.hex() in text] == []
     spoilt = Verifier(*(getattr(FIRST[0], name) for name in ("mechanism", "salt", "iterations")), bytes(32), bytes(32))
     assert after(image, UserSet("billing", 1, (spoilt, FIRST[1]))).digest() != image.digest()
+
+
+def test_one_mechanism_is_altered_and_the_other_is_kept() -> None:
+    sha_256, sha_512 = make_verifiers("old password")
+    new = make_verifier("SCRAM-SHA-512", "new password")
+    image = MetadataImage(users=Users({"clerk": UserSet("clerk", 1, (sha_256, sha_512))}, 1, b"secret"))
+    assert alter_verifiers(image, "clerk", (new,), (), b"") == [UserSet("clerk", 2, (sha_256, new))]
+    assert alter_verifiers(image, "clerk", (sha_512,), (), b"") == []
+    (single,) = alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256"], b"")
+    assert (single.verifiers, features.needed_for(single)) == ((sha_512,), features.SINGLE_VERIFIERS)
+    assert alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256", "SCRAM-SHA-512"], b"") == [UserDeleted("clerk")]

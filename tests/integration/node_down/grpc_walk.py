@@ -217,6 +217,7 @@ async def _exchanges(call: Caller, topic: str) -> None:
 async def _access(call: Caller) -> None:
     verifiers = await asyncio.to_thread(make_verifiers, "correct horse battery")
     await call("Access.SetUser", name="billing", verifiers=map(to_fields, verifiers))
+    await call("Access.AlterScramCredentials", name="billing", deleted_mechanisms=["SCRAM-SHA-512"])
     rules = [{"user": "billing", "resource": "RESOURCE_KIND_TOPIC", "name": "grpc", "allow": ["ACCESS_OPERATION_READ"]}]
     await call("Access.AddRules", rules=rules)
     await call("Access.ListRules")

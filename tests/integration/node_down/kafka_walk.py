@@ -74,6 +74,7 @@ async def _request(port: int, key: ApiKey, version: int, fields: Mapping[str, An
 async def walk(ports: list[int]) -> set[int]:
     call = Caller(ports)
     await _topics(call)
+    await _cluster(call)
     for partition in PARTITIONS:
         await _partition(call, partition)
     for number in range(4):
@@ -82,6 +83,21 @@ async def walk(ports: list[int]) -> set[int]:
         await _transaction(call, f"transaction-{number}")
     await call(ApiKey.DELETE_TOPICS, 1, topic_names=[TOPIC])
     return call.used
+
+
+async def _cluster(call: Caller) -> None:
+    await call(ApiKey.DESCRIBE_ACLS, 1, ErrorCode.SECURITY_DISABLED)
+    await call(ApiKey.CREATE_ACLS, 1, ErrorCode.SECURITY_DISABLED, creations=[{}])
+    await call(ApiKey.DELETE_ACLS, 1, ErrorCode.SECURITY_DISABLED, filters=[{}])
+    entity, rate = {"entity_type": "user", "entity_name": "loader"}, {"key": "producer_byte_rate", "value": 1e9}
+    await call(ApiKey.ALTER_CLIENT_QUOTAS, 0, entries=[{"entity": [entity], "ops": [rate]}])
+    assert (await call(ApiKey.DESCRIBE_CLIENT_QUOTAS, 0)).entries
+    credential = {"name": "loader", "mechanism": 2, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(64)}
+    await call(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, 0, upsertions=[credential])
+    await call(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, 0, users=[{"name": "loader"}])
+    unchanged = {"name": TOPIC, "partitions": [{"partition_index": 0, "replicas": [1, 2, 3]}]}
+    await call(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 0, topics=[unchanged])
+    await call(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0)
 
 
 async def _topics(call: Caller) -> None:

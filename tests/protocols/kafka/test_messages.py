@@ -51,6 +51,8 @@ def item_of(field: Field, version: int, rng: Random) -> object:
         return rng.randbytes(rng.choice([0, 1, 200]))
     if field.kind == "uuid":
         return UUID(int=rng.getrandbits(128) | 1)
+    if field.kind == "float64":
+        return rng.random() * 1e9
     if field.kind == "bool":
         return rng.random() < 0.5
     if "error_code" in field.name:

@@ -16,6 +16,7 @@ from raftmq.testing.sim.world.sockets import open_connection
 from tests.protocols.amqp.client import Client as AmqpClient
 from tests.protocols.sqs.speaker import Json, Refused, Speaker
 from tests.support.kafka.batches import batch_of
+from tests.support.kafka.connection import Connection
 
 NODES = (1, 2, 3)
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -102,6 +103,12 @@ class FrontEndCluster:
     async def kafka(self, node: int) -> AsyncIterator[KafkaClient]:
         async with self._connected(node, "kafka_port") as streams:
             yield KafkaClient(streams)
+
+    @asynccontextmanager
+    async def kafka_requests(self, node: int) -> AsyncIterator[Connection]:
+        """Yield a connection that can send any Kafka request."""
+        async with self._connected(node, "kafka_port") as streams:
+            yield Connection(*streams)
 
 
 @contextmanager

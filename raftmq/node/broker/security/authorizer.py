@@ -239,6 +239,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.Logout": SIGNED_IN,
     "Access.WhoAmI": SIGNED_IN,
     "Access.SetUser": (Need(WRITE, CLUSTER, unless=_is_own_password),),
+    "Access.AlterScramCredentials": _ADMINISTER,
     "Access.DeleteUser": _ADMINISTER,
     "Access.ListUsers": _SEE_CLUSTER,
     # Not even for oneself: it would turn a temporary certificate or token into permanent access.

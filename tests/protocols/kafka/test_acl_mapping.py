@@ -1,0 +1,90 @@
+"""Kafka's ACL bindings and raftmq's rules mean the same, or the binding is rejected."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.errors import InvalidArgument
+from raftmq.protocols.kafka.acl_mapping import (
+    ANY,
+    AclBinding,
+    PatternType,
+    PermissionType,
+    ResourceType,
+    bindings_of,
+    matches,
+    rule_of,
+)
+from raftmq.protocols.kafka.authorized_operations import AclOperation
+
+READ = AclBinding(
+    ResourceType.TOPIC, "orders", PatternType.LITERAL, "User:billing", "*", AclOperation.READ, PermissionType.ALLOW
+)
+
+
+@pytest.mark.parametrize(
+    ("resource", "name"),
+    [(Resource.TOPIC, "orders"), (Resource.TOPIC, "orders.*"), (Resource.GROUP, "*"), (Resource.CLUSTER, "*")],
+)
+def test_the_bindings_of_a_rule_add_up_to_exactly_that_rule(resource, name):
+    for allow in range(ALL_OPERATIONS + 1):
+        rule = Rule("billing", resource, name, allow, ALL_OPERATIONS & ~allow)
+        allowed = denied = 0
+        for part in map(rule_of, bindings_of(rule)):
+            assert part.key == rule.key
+            allowed, denied = allowed | part.allow, denied | part.deny
+        assert (allowed, denied) == (rule.allow, rule.deny)
+
+
+def test_each_operation_of_a_complete_rule_can_be_found_and_revoked():
+    assert READ in set(bindings_of(Rule("billing", Resource.TOPIC, "orders", ALL_OPERATIONS)))
+
+
+def test_rules_about_exchanges_are_not_shown():
+    assert list(bindings_of(Rule("billing", Resource.EXCHANGE, "events", Operation.WRITE))) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"host": "10.0.0.1"}, "host"),
+        ({"resource_name": "orders*"}, "prefixed"),
+        ({"resource_name": "", "pattern_type": PatternType.PREFIXED}, "name"),
+        ({"resource_name": "*", "pattern_type": PatternType.PREFIXED}, "name"),
+        ({"pattern_type": PatternType.MATCH}, "pattern type"),
+        ({"principal": "Group:staff"}, "User:NAME"),
+        ({"permission_type": ANY}, "Allow or Deny"),
+        ({"operation": ANY}, "no separate permission"),
+        ({"resource_type": ResourceType.GROUP, "operation": AclOperation.ALTER_CONFIGS}, "no separate permission"),
+        ({"resource_type": ResourceType.CLUSTER}, "kafka-cluster"),
+        ({"resource_type": ResourceType.TRANSACTIONAL_ID, "permission_type": PermissionType.DENY}, "resource"),
+    ],
+)
+def test_a_binding_without_an_equal_rule_is_rejected(changes, message):
+    with pytest.raises(InvalidArgument, match=message):
+        rule_of(READ._replace(**changes))
+
+
+@pytest.mark.parametrize(
+    ("pattern_type", "name", "expected"),
+    [
+        (PatternType.MATCH, "orders", {"orders", "ord", "*"}),
+        (PatternType.LITERAL, "orders", {"orders"}),
+        (PatternType.LITERAL, "*", {"*"}),
+        (PatternType.PREFIXED, None, {"ord", "pay"}),
+        (ANY, "ord", {"ord"}),
+    ],
+)
+def test_filters_match_names_as_in_kafka(pattern_type, name, expected):
+    rules = [Rule("billing", Resource.TOPIC, name, Operation.READ) for name in ("orders", "ord*", "pay*", "*")]
+    wanted = SimpleNamespace(
+        resource_type_filter=ANY,
+        resource_name_filter=name,
+        pattern_type_filter=pattern_type,
+        principal_filter=None,
+        host_filter=None,
+        operation=ANY,
+        permission_type=ANY,
+    )
+    assert {one.resource_name for rule in rules for one in bindings_of(rule) if matches(wanted, one)} == expected
