@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from dataclasses import fields
 
 import pytest
 
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import models
 from raftmq.server import main as server
+from raftmq.settings import QueueSettings, TopicSettings
 from tools.manual import ROOT, markdown, references
 from tools.manual.navigation import configuration, pages_in
 from tools.manual.references import grpc_api
@@ -37,6 +39,12 @@ def test_the_site_has_every_reference_and_no_broken_link() -> None:
     for file in grpc_api.files():
         methods = [f"#{service.name}.{method.name} " for service in file.service for method in service.method]
         assert [method for method in methods if method not in generated[grpc_api.page_of(file.name)]] == []
+
+
+def test_the_settings_reference_has_every_setting() -> None:
+    page = references.generate()["reference/settings.md"]
+    names = [field.name for settings in (TopicSettings, QueueSettings) for field in fields(settings)]
+    assert [name for name in names if f"| `{name}` |" not in page] == []
 
 
 def test_a_broken_link_is_reported_unless_it_is_in_code() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -109,11 +108,3 @@ def test_what_a_request_does_not_name_is_not_changed() -> None:
     request = admin_pb2.AlterTopicRequest(name="orders", retention_bytes=0)
     request.depth.max_age.SetInParent()
     assert TOPIC_SETTINGS.given(request) == {"retention_bytes": 0, "max_depth_age_ms": 0}
-
-
-@pytest.mark.parametrize(
-    ("page", "schema"), [("configuration.md", TOPIC_SETTINGS), ("queues.md", QUEUE_GROUP_SETTINGS)]
-)
-def test_the_manual_has_the_table_of_settings(page: str, schema: Schema[Any]) -> None:
-    """`print(schema.table())` makes it."""
-    assert schema.table() in (Path(__file__).parent.parent / "docs" / page).read_text()

@@ -148,15 +148,20 @@ def test_a_row_has_a_cell_for_each_column_and_looks_at_nodes_only() -> None:
     assert markdown.row(result())[2:] == (
         "acknowledged 1,500 records/s",
         "0.50 of bare calls (3,000 records/s)<br>2.00 of echo (2 ms)",
-        "ack 4 / 6 / 100",
+        "ack 4/6/100",
         "70 % of a core, 3 MB, 5.0 bytes written per payload byte",
     )
 
 
 def test_the_document_is_a_table_whose_cells_hold_no_bars() -> None:
     lines = markdown.document([result()], "a machine", "a note", "a day", "1.0").splitlines()
-    assert lines[0] == "raftmq 1.0, a day, in one run, on a machine; a note."
+    assert lines[0] == "These results of raftmq 1.0 were measured in one run on a day, on a machine; a note."
     assert {line.count("|") for line in lines[2:]} == {len(markdown.COLUMNS) + 1}
+
+
+def test_a_long_cell_continues_in_the_next_row() -> None:
+    line = " ".join(["word"] * 10)
+    assert markdown.split_row(("name", "<br>".join([line] * 3))) == [("name", f"{line}<br>{line}"), ("", line)]
 
 
 def test_the_machine_is_described() -> None:

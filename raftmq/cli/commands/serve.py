@@ -45,7 +45,7 @@ def serve(
     \b
     Exit codes for service managers:
     70  a write or sync failed; investigate before restarting
-    75  the network is not available yet; restart the node
+    75  an address, disk space or another resource is not available yet; restart the node
     78  the node must not start in this state; investigate before restarting
     """
     if dev and config != DEFAULT_CONFIG:

@@ -6,6 +6,7 @@ import os
 import platform
 from collections.abc import Iterable, Sequence
 from importlib.metadata import version
+from itertools import zip_longest
 from pathlib import Path
 
 from raftmq.cli.commands.bench.result import MEGABYTE, Result, milliseconds
@@ -13,7 +14,8 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 
 BEGIN = "<!-- bench: begin, written by `make bench` -->"
 END = "<!-- bench: end -->"
-COLUMNS = ("Benchmark", "Setting", "Result", "Ratio to the bare machine", "p50 / p99 / max, ms", "Node that uses most")
+COLUMNS = ("Benchmark", "Setting", "Result", "Ratio to the bare machine", "Latency (p50/p99/max), ms", "Busiest node")
+CELL_WORDS_MAX = 25
 
 
 SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
@@ -21,7 +23,8 @@ SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
 
 def document(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
     """Return the full report, to be inserted between the markers of the page that explains it."""
-    return f"raftmq {version}, {day}, in one run, on {machine}; {note}.\n\n{_table(COLUMNS, map(row, results))}"
+    table = _table(COLUMNS, (part for result in results for part in split_row(row(result))))
+    return f"These results of raftmq {version} were measured in one run on {day}, on {machine}; {note}.\n\n{table}"
 
 
 def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
@@ -45,12 +48,27 @@ def row(result: Result) -> tuple[str, ...]:
         "<br>".join(f"{figure.name} {figure}".strip() for figure in result.figures),
         "<br>".join(filter(None, ratios)),
         "<br>".join(
-            f"{latency.name} {' / '.join(milliseconds(v) for v in (s.p50, s.p99, s.maximum))}"
+            f"{latency.name} {'/'.join(milliseconds(v) for v in (s.p50, s.p99, s.maximum))}"
             for latency in result.latencies
             for s in (latency.percentiles,)
         ),
         _most(result),
     )
+
+
+def split_row(cells: Sequence[str]) -> list[tuple[str, ...]]:
+    """Split a row into as many rows as it takes to keep each cell short. Cells are split only between their lines."""
+    return list(zip_longest(*map(_split_cell, cells), fillvalue=""))
+
+
+def _split_cell(cell: str) -> list[str]:
+    parts: list[list[str]] = []
+    for line in cell.split("<br>"):
+        if parts and len(" ".join([*parts[-1], line]).split()) <= CELL_WORDS_MAX:
+            parts[-1].append(line)
+        else:
+            parts.append([line])
+    return ["<br>".join(lines) for lines in parts]
 
 
 def insert(text: str, between: str) -> str:

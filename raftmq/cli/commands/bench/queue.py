@@ -71,9 +71,8 @@ class QueueBenchmark:
     def __str__(self) -> str:
         return (
             f"{self.seconds:g} s, {self.messages:,} messages of {self.size:,} B, "
-            f"{plural(self.partitions, 'partition')}, {plural(self.workers, 'worker')} in one process, each with one "
-            f"call in flight, batches of {self.batch:,}, sent directly to the leaders; leased in batches of "
-            f"{HOLD_BATCH:,}; {SCHEDULED:,} scheduled for the same time"
+            f"{plural(self.partitions, 'partition')}, {plural(self.workers, 'worker')} in one process; "
+            f"batches of {self.batch:,}, one call in flight each, to the leaders"
         )
 
     @property

@@ -60,8 +60,7 @@ class CallsBenchmark:
     def __str__(self) -> str:
         return (
             f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, {plural(self.partitions, 'partition')}, "
-            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._way}, sent directly to the "
-            "leader"
+            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._way}, to the leader"
         )
 
     @property
@@ -73,8 +72,8 @@ class CallsBenchmark:
     @property
     def _way(self) -> str:
         if self.packed:
-            return "from the same number of concurrent callers, whose records the client batches on ProduceStream"
-        return "on ProduceStream, one record per message, with batched results" if self.stream else "in unary calls"
+            return "from concurrent callers, batched by the client"
+        return "on ProduceStream, one record per message" if self.stream else "in unary calls"
 
     @property
     def client_acks(self) -> Acks:
