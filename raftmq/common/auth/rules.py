@@ -30,6 +30,8 @@ EVERYONE = "*"
 ANY_NAME = "*"
 NAME_MAX = 249
 """The maximum number of characters in the name of a topic, a group or an exchange."""
+VHOST_SEPARATOR = "~"
+"""The character between a virtual host and a name in it, as in "live~orders". See ``raftmq.common.virtual_hosts``."""
 _OWN_TOPIC, _OWN = "__groups", "__raftmq"
 
 

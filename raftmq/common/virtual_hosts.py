@@ -1,0 +1,102 @@
+"""Maps the queues and exchanges of AMQP virtual hosts to the names of the broker's topics and exchanges.
+
+The broker has one flat namespace. In the default virtual host ``/``, a name is only escaped. In any other, it also gets
+the virtual host's name and a tilde as a prefix:
+
+    virtual host  AMQP name  broker name
+    /             orders     orders
+    /             w1@host    w1_x40_host
+    live          orders     live~orders
+    /eu           a~b        _x2f_eu~a_x7e_b
+
+Escaping replaces every tilde, so no AMQP name reaches into another virtual host. Earlier releases did not allow a tilde
+in a name, so everything that they stored belongs to ``/``. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from functools import lru_cache
+
+from raftmq.common.auth.rules import NAME_MAX, VHOST_SEPARATOR, is_own
+
+_INVALID = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
+_PREFIX_MAX = 100
+"""The maximum length of an escaped virtual host name. It leaves room for the names in the virtual host."""
+_HASH_CHARACTERS = 32
+
+
+class VirtualHost:
+    """A namespace of queues and exchanges. An instance only maps names, and does not imply that the cluster has it."""
+
+    __slots__ = ("name", "prefix")
+
+    def __init__(self, name: str) -> None:
+        self.name = name or "/"
+        escaped = re.sub(r"^_(?=_)", "_x5f_", _escape(self.name))  # An exchange's name must not begin with "__".
+        self.prefix = "" if self.name == "/" else _shorten(escaped, _PREFIX_MAX, self.name) + VHOST_SEPARATOR
+        """The beginning of every broker name in this virtual host. It is empty for ``/``."""
+
+    def broker_name(self, name: str) -> str:
+        """Return the broker's name for a queue or an exchange. The empty name stays empty.
+
+        Escaping leaves valid names unchanged, so ``w1@host`` and ``w1_x40_host`` mean the same queue.
+        """
+        return _broker_name(self.prefix, name)
+
+    def contains(self, broker_name: str) -> bool:
+        """Return whether a topic or an exchange belongs to this virtual host."""
+        return prefix_of(broker_name) == self.prefix
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, VirtualHost) and self.name == other.name
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __repr__(self) -> str:
+        return f"VirtualHost({self.name!r})"
+
+
+def prefix_of(broker_name: str) -> str:
+    """Return the `VirtualHost.prefix` of the virtual host that a topic or an exchange belongs to."""
+    return broker_name[: broker_name.find(VHOST_SEPARATOR) + 1]
+
+
+def local_name(broker_name: str) -> str:
+    """Return the name by which AMQP clients reach a topic or an exchange within its virtual host.
+
+    The name is still escaped. The declaration of a queue or an exchange holds its original spelling.
+    """
+    return broker_name[broker_name.find(VHOST_SEPARATOR) + 1 :]
+
+
+def sibling_name(broker_name: str, name: str) -> str:
+    """Return the broker's name for the AMQP name `name` in the virtual host that `broker_name` belongs to."""
+    return _broker_name(prefix_of(broker_name), name)
+
+
+@lru_cache(4_096)
+def _broker_name(prefix: str, name: str) -> str:
+    if not name:
+        return ""
+    escaped = _escape(name)
+    if is_own(escaped):
+        escaped = f"_x5f_{escaped[1:]}"
+    return _shorten(prefix + escaped, NAME_MAX, name)
+
+
+def _escape(name: str) -> str:
+    return _INVALID.sub(lambda found: f"_x{ord(found[0]):x}_", name)
+
+
+def _shorten(escaped: str, length_max: int, original: str) -> str:
+    if len(escaped) <= length_max:
+        return escaped
+    digest = hashlib.sha256(original.encode()).hexdigest()[:_HASH_CHARACTERS]
+    return f"{escaped[: length_max - _HASH_CHARACTERS - 1]}-{digest}"
+
+
+DEFAULT_VHOST = VirtualHost("/")
+"""The virtual host that every cluster has. It contains all names without a prefix."""
