@@ -10,6 +10,8 @@ from decimal import Decimal
 from typing import Any
 
 from raftmq.client import Client
+from raftmq.common.auth.rules import VHOST_SEPARATOR
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
 from raftmq.protocols.amqp.envelopes import Envelope
@@ -20,8 +22,13 @@ _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
 
 def topic_of(name: str, group: str) -> str:
-    """Return the topic that a queue name refers to. An AMQP queue can also be given by its declared name."""
-    return own_name(name) if group == GROUP else name
+    """Return the topic that a queue name refers to. An AMQP queue can also be given by its declared name, which
+    follows "VHOST~" unless the queue is in the virtual host "/". A name in "/" that contains a tilde follows "/~".
+    """
+    if group != GROUP:
+        return name
+    vhost, separator, queue = name.partition(VHOST_SEPARATOR)
+    return VirtualHost(vhost).broker_name(queue) if separator else own_name(name)
 
 
 async def declared_as(client: Client, topic: str, group: str) -> Declaration | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from raftmq.client._net.convert import checked
@@ -21,7 +21,7 @@ from raftmq.common.auth.rules import (
     rule_to_proto,
     with_rules,
 )
-from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN, make_verifiers
+from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN, Verifier, make_verifiers
 from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2
 
@@ -38,7 +38,7 @@ class AccessRule:
     user: str
     """The user's name, or "*" for all users."""
     resource: str
-    """The resource type: topic, group (consumer groups and queue groups), exchange or cluster."""
+    """The resource type: topic, group (consumer groups and queue groups), exchange, binding or cluster."""
     name: str = "*"
     """A resource name, a prefix such as "orders.*", or "*" for all names. For the cluster, it is always "*"."""
     allow: Sequence[str] = ()
@@ -159,7 +159,7 @@ def _to_rule(rule: AccessRule) -> Rule:
         if operation not in OPERATIONS:
             raise InvalidArgument(f"{operation!r} is not one of {', '.join(OPERATIONS)}", field="operation")
     allow, deny = (sum(1 << OPERATIONS.index(word) for word in set(words)) for words in (rule.allow, rule.deny))
-    return Rule(rule.user, Resource(RESOURCES.index(rule.resource) + 1), rule.name, allow, deny)
+    return Rule(rule.user, Resource[rule.resource.upper()], rule.name, allow, deny)
 
 
 def _from_proto(rules: Iterable[rules_pb2.AccessRule]) -> tuple[AccessRule, ...]:
@@ -200,15 +200,20 @@ class Users(ClientPart):
     async def _set(self, name: str, password: str, *, replace: bool, timeout_ms: int) -> None:
         if len(password) < PASSWORD_CHARACTERS_MIN:
             raise InvalidArgument(f"must have at least {PASSWORD_CHARACTERS_MIN} characters", field="password")
+        verifiers = await asyncio.to_thread(make_verifiers, password)  # takes some milliseconds, by design
+        await self.set_verifiers(name, verifiers, replace=replace, timeout_ms=timeout_ms)
+
+    async def set_verifiers(
+        self, name: str, verifiers: Iterable[Verifier], *, replace: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
+    ) -> None:
+        """Add a user with password verifiers that were derived elsewhere, as an import from another broker does.
+
+        With `replace`, change the password of an existing user instead. Raises AlreadyExists, NotFound or
+        InvalidArgument.
+        """
         request = checked(access_pb2.SetUserRequest)(name=name, replace=replace)
-        for one in await asyncio.to_thread(make_verifiers, password):  # takes some milliseconds, by design
-            request.verifiers.add(
-                mechanism=one.mechanism,
-                salt=one.salt,
-                iterations=one.iterations,
-                stored_key=one.stored_key,
-                server_key=one.server_key,
-            )
+        for verifier in verifiers:
+            request.verifiers.add(**asdict(verifier))
         await self._write(lambda node: node.access.SetUser, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:

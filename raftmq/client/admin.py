@@ -14,6 +14,7 @@ from raftmq.client.access_rules import RuleAdmin
 from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
+from raftmq.client.virtual_hosts import VirtualHostAdmin
 from raftmq.common import grpc_status
 from raftmq.common.schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
@@ -88,8 +89,8 @@ def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb
     return request
 
 
-class Admin(RuleAdmin):
-    """Manages topics, quotas and ACLs, as ``client.admin``.
+class Admin(RuleAdmin, VirtualHostAdmin):
+    """Manages topics, virtual hosts, quotas and ACLs, as ``client.admin``.
 
     Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
     """

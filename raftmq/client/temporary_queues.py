@@ -19,6 +19,7 @@ class TemporaryQueue:
     consumers: int
     ready: int
     ready_bytes: int
+    vhost: str = "/"
 
 
 @dataclass(frozen=True, slots=True)

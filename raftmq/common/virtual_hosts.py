@@ -21,6 +21,8 @@ from functools import lru_cache
 
 from raftmq.common.auth.rules import NAME_MAX, VHOST_SEPARATOR, is_own
 
+NAME_BYTES_MAX = 255
+"""The maximum length of the name of a virtual host, which AMQP sets."""
 _INVALID = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 _PREFIX_MAX = 100
 """The maximum length of an escaped virtual host name. It leaves room for the names in the virtual host."""
@@ -37,6 +39,16 @@ class VirtualHost:
         escaped = re.sub(r"^_(?=_)", "_x5f_", _escape(self.name))  # An exchange's name must not begin with "__".
         self.prefix = "" if self.name == "/" else _shorten(escaped, _PREFIX_MAX, self.name) + VHOST_SEPARATOR
         """The beginning of every broker name in this virtual host. It is empty for ``/``."""
+
+    @staticmethod
+    def containing(broker_name: str) -> VirtualHost:
+        """Return the namespace of a topic or an exchange. Its `name` is the escaped name of the virtual host."""
+        return _with_prefix(prefix_of(broker_name))
+
+    @property
+    def wildcard(self) -> str:
+        """The name in an ACL rule that matches everything in this virtual host, and nothing else."""
+        return f"{self.prefix or VHOST_SEPARATOR}*"
 
     def broker_name(self, name: str) -> str:
         """Return the broker's name for a queue or an exchange. The empty name stays empty.
@@ -75,6 +87,11 @@ def local_name(broker_name: str) -> str:
 def sibling_name(broker_name: str, name: str) -> str:
     """Return the broker's name for the AMQP name `name` in the virtual host that `broker_name` belongs to."""
     return _broker_name(prefix_of(broker_name), name)
+
+
+@lru_cache(256)
+def _with_prefix(prefix: str) -> VirtualHost:
+    return VirtualHost(prefix.removesuffix(VHOST_SEPARATOR))
 
 
 @lru_cache(4_096)

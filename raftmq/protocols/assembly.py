@@ -72,7 +72,7 @@ class FrontEnds:
     async def cancel(self) -> None:
         """Cancel the work that clients have started. Call this after their connections are closed."""
         if self.amqp is not None:
-            await self.amqp.vhost.context.cancel()
+            await self.amqp.node.context.cancel()
 
     def _kafka(self) -> KafkaFrontEnd:
         from raftmq.protocols.kafka.front_end import KafkaFrontEnd
@@ -104,9 +104,11 @@ class FrontEnds:
             self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_connected
         )
         amqp = AmqpFrontEnd(context, self._connections_max)
-        node_core.dead_letters.carrier = amqp.vhost.dead_letters.carrier
-        node_core.peer_methods.include(amqp.vhost.peer_methods)
-        self._background_tasks.append(amqp.vhost.run)
+        node_core.view.temporary_queues = amqp.node.queues.listed
+        node_core.view.routing.transient = amqp.node.bridge
+        node_core.dead_letters.carrier = amqp.node.dead_letters.carrier
+        node_core.peer_methods.include(amqp.node.peer_methods)
+        self._background_tasks.append(amqp.node.run)
         return amqp
 
     def _sqs(self) -> SqsFrontEnd:

@@ -197,7 +197,7 @@ class SetUserRequest(_message.Message):
     @_builtins.property
     def verifiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramVerifier]:
         """One verifier per SCRAM mechanism. The client derives them from the password, which it does not
-        send.
+        send. A user who is imported from RabbitMQ has a single verifier instead.
         """
 
     def __init__(
@@ -227,7 +227,10 @@ class ScramVerifier(_message.Message):
     STORED_KEY_FIELD_NUMBER: _builtins.int
     SERVER_KEY_FIELD_NUMBER: _builtins.int
     mechanism: _builtins.str
-    """SCRAM-SHA-256 or SCRAM-SHA-512."""
+    """SCRAM-SHA-256 or SCRAM-SHA-512. RABBITMQ-SHA-256, RABBITMQ-SHA-512 and RABBITMQ-MD5 mark a
+    SCRAM-SHA-256 verifier of the hexadecimal digest in a RabbitMQ password hash. Its salt begins
+    with RabbitMQ's, and it verifies only logins that send the password.
+    """
     salt: _builtins.bytes
     """8 to 64 random bytes."""
     iterations: _builtins.int

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AdminStub:
-    """Manages topics and client quotas.
+    """Manages topics, AMQP virtual hosts and client quotas.
     """
 
     def __init__(self, channel):
@@ -70,6 +70,21 @@ class AdminStub:
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.FromString,
                 _registered_method=True)
+        self.CreateVirtualHost = channel.unary_unary(
+                '/raftmq.v1.Admin/CreateVirtualHost',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.FromString,
+                _registered_method=True)
+        self.DeleteVirtualHost = channel.unary_unary(
+                '/raftmq.v1.Admin/DeleteVirtualHost',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostResponse.FromString,
+                _registered_method=True)
+        self.ListVirtualHosts = channel.unary_unary(
+                '/raftmq.v1.Admin/ListVirtualHosts',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsResponse.FromString,
+                _registered_method=True)
         self.SetQuota = channel.unary_unary(
                 '/raftmq.v1.Admin/SetQuota',
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.SetQuotaRequest.SerializeToString,
@@ -88,7 +103,7 @@ class AdminStub:
 
 
 class AdminServicer:
-    """Manages topics and client quotas.
+    """Manages topics, AMQP virtual hosts and client quotas.
     """
 
     def CreateTopic(self, request, context):
@@ -138,6 +153,29 @@ class AdminServicer:
     def DeleteRecords(self, request, context):
         """Advances the log start offset of a partition, as retention does. Earlier records can no longer
         be read.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateVirtualHost(self, request, context):
+        """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
+        "live" is the topic "live~orders", and exchanges are named in the same way.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteVirtualHost(self, request, context):
+        """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
+        fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListVirtualHosts(self, request, context):
+        """Lists the virtual hosts that the caller may use, or all if it may describe the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -202,6 +240,21 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.SerializeToString,
             ),
+            'CreateVirtualHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateVirtualHost,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.SerializeToString,
+            ),
+            'DeleteVirtualHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteVirtualHost,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostResponse.SerializeToString,
+            ),
+            'ListVirtualHosts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListVirtualHosts,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsResponse.SerializeToString,
+            ),
             'SetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.SetQuota,
                     request_deserializer=raftmq_dot_v1_dot_admin__pb2.SetQuotaRequest.FromString,
@@ -226,7 +279,7 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin:
-    """Manages topics and client quotas.
+    """Manages topics, AMQP virtual hosts and client quotas.
     """
 
     @staticmethod
@@ -408,6 +461,87 @@ class Admin:
             '/raftmq.v1.Admin/DeleteRecords',
             raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.SerializeToString,
             raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateVirtualHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/CreateVirtualHost',
+            raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteVirtualHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/DeleteVirtualHost',
+            raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListVirtualHosts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/ListVirtualHosts',
+            raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.ListVirtualHostsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AdminStub:
-    """Manages topics and client quotas."""
+    """Manages topics, AMQP virtual hosts and client quotas."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -54,6 +54,16 @@ class AdminStub:
     """Advances the log start offset of a partition, as retention does. Earlier records can no longer
     be read.
     """
+    CreateVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateVirtualHostRequest, _admin_pb2.CreateVirtualHostResponse]
+    """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
+    "live" is the topic "live~orders", and exchanges are named in the same way.
+    """
+    DeleteVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]
+    """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
+    fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
+    """
+    ListVirtualHosts: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListVirtualHostsRequest, _admin_pb2.ListVirtualHostsResponse]
+    """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]
@@ -63,7 +73,7 @@ class AdminStub:
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
-    """Manages topics and client quotas."""
+    """Manages topics, AMQP virtual hosts and client quotas."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicRequest, _admin_pb2.CreateTopicResponse]  # type: ignore[assignment]
@@ -87,6 +97,16 @@ class AdminAsyncStub(AdminStub):
     """Advances the log start offset of a partition, as retention does. Earlier records can no longer
     be read.
     """
+    CreateVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateVirtualHostRequest, _admin_pb2.CreateVirtualHostResponse]  # type: ignore[assignment]
+    """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
+    "live" is the topic "live~orders", and exchanges are named in the same way.
+    """
+    DeleteVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]  # type: ignore[assignment]
+    """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
+    fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
+    """
+    ListVirtualHosts: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListVirtualHostsRequest, _admin_pb2.ListVirtualHostsResponse]  # type: ignore[assignment]
+    """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]  # type: ignore[assignment]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]  # type: ignore[assignment]
@@ -95,7 +115,7 @@ class AdminAsyncStub(AdminStub):
     """Lists quotas from this node's metadata."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
-    """Manages topics and client quotas."""
+    """Manages topics, AMQP virtual hosts and client quotas."""
 
     @_abc_1.abstractmethod
     def CreateTopic(
@@ -159,6 +179,34 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Advances the log start offset of a partition, as retention does. Earlier records can no longer
         be read.
         """
+
+    @_abc_1.abstractmethod
+    def CreateVirtualHost(
+        self,
+        request: _admin_pb2.CreateVirtualHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CreateVirtualHostResponse, _abc.Awaitable[_admin_pb2.CreateVirtualHostResponse]]:
+        """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
+        "live" is the topic "live~orders", and exchanges are named in the same way.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteVirtualHost(
+        self,
+        request: _admin_pb2.DeleteVirtualHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DeleteVirtualHostResponse, _abc.Awaitable[_admin_pb2.DeleteVirtualHostResponse]]:
+        """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
+        fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
+        """
+
+    @_abc_1.abstractmethod
+    def ListVirtualHosts(
+        self,
+        request: _admin_pb2.ListVirtualHostsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListVirtualHostsResponse, _abc.Awaitable[_admin_pb2.ListVirtualHostsResponse]]:
+        """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
 
     @_abc_1.abstractmethod
     def SetQuota(

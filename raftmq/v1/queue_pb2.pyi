@@ -2478,6 +2478,7 @@ class TemporaryQueue(_message.Message):
     CONSUMERS_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
     READY_BYTES_FIELD_NUMBER: _builtins.int
+    VHOST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The queue name. A server-generated name is truncated with "...", because knowing it in full
     grants access to the queue.
@@ -2490,6 +2491,8 @@ class TemporaryQueue(_message.Message):
     ready: _builtins.int
     """Number of messages waiting for a consumer. `ready_bytes` is the size of their bodies."""
     ready_bytes: _builtins.int
+    vhost: _builtins.str
+    """The name of the queue's virtual host. Earlier releases leave it empty, which means "/"."""
     def __init__(
         self,
         *,
@@ -2500,10 +2503,11 @@ class TemporaryQueue(_message.Message):
         consumers: _builtins.int = ...,
         ready: _builtins.int = ...,
         ready_bytes: _builtins.int = ...,
+        vhost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auto_delete", b"auto_delete", "consumers", b"consumers", "exclusive", b"exclusive", "name", b"name", "node_id", b"node_id", "ready", b"ready", "ready_bytes", b"ready_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auto_delete", b"auto_delete", "consumers", b"consumers", "exclusive", b"exclusive", "name", b"name", "node_id", b"node_id", "ready", b"ready", "ready_bytes", b"ready_bytes", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

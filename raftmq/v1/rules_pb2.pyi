@@ -33,6 +33,10 @@ class _ResourceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resource
     RESOURCE_KIND_EXCHANGE: _ResourceKind.ValueType  # 3
     RESOURCE_KIND_CLUSTER: _ResourceKind.ValueType  # 4
     """Nodes, quotas, users and rules."""
+    RESOURCE_KIND_BINDING: _ResourceKind.ValueType  # 70
+    """The ends of bindings. A user may bind and unbind an exchange with READ and a destination with
+    WRITE, even without ALTER on the exchange or WRITE on the destination itself.
+    """
 
 class ResourceKind(_ResourceKind, metaclass=_ResourceKindEnumTypeWrapper): ...
 
@@ -43,6 +47,10 @@ RESOURCE_KIND_GROUP: ResourceKind.ValueType  # 2
 RESOURCE_KIND_EXCHANGE: ResourceKind.ValueType  # 3
 RESOURCE_KIND_CLUSTER: ResourceKind.ValueType  # 4
 """Nodes, quotas, users and rules."""
+RESOURCE_KIND_BINDING: ResourceKind.ValueType  # 70
+"""The ends of bindings. A user may bind and unbind an exchange with READ and a destination with
+WRITE, even without ALTER on the exchange or WRITE on the destination itself.
+"""
 Global___ResourceKind: _TypeAlias = ResourceKind  # noqa: Y015
 
 class _AccessOperation:
@@ -92,7 +100,7 @@ class AccessRule(_message.Message):
     resource: Global___ResourceKind.ValueType
     name: _builtins.str
     """A resource name, a prefix followed by "*" (such as "orders.*"), or "*" for all names. For the
-    cluster, use "*".
+    cluster, use "*". "live~*" is everything in the virtual host "live", and "~*" everything in "/".
     """
     @_builtins.property
     def allow(self) -> _containers.RepeatedScalarFieldContainer[Global___AccessOperation.ValueType]: ...

@@ -57,6 +57,15 @@ class Names:
 class Resources(Names):
     """These options name the resources of an ACL, which may include the cluster itself."""
 
+    binding: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--binding",
+            metavar="NAME",
+            help="A queue or exchange name, or a prefix, as an end of bindings. Read allows binding from it, and "
+            "write allows binding to it. Can be repeated.",
+        ),
+    ] = None
     cluster: Annotated[
         bool,
         typer.Option(
@@ -68,11 +77,11 @@ class Resources(Names):
 
     def named(self) -> list[tuple[str, str]]:
         """Return (resource type, name) for every resource given. Raises typer.BadParameter if there is none."""
-        names = {"topic": self.topic, "group": self.group, "exchange": self.exchange}
+        names = {"topic": self.topic, "group": self.group, "exchange": self.exchange, "binding": self.binding}
         found = [(resource, name) for resource, given in names.items() for name in given or ()]
         found += [("cluster", "*")] if self.cluster else []
         if not found:
-            raise typer.BadParameter("specify a resource: --topic, --group, --exchange or --cluster")
+            raise typer.BadParameter("specify a resource: --topic, --group, --exchange, --binding or --cluster")
         return found
 
 

@@ -213,7 +213,8 @@ async def temporary(
 
     def row(queue: TemporaryQueue) -> tuple[object, ...]:
         ends_with = "its connection" if queue.exclusive else "its last consumer" if queue.auto_delete else "its node"
-        return output.printable(queue.name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
+        name = queue.name if queue.vhost in ("", "/") else f"{queue.name} (in {queue.vhost})"
+        return output.printable(name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
 
     columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
     output.show_list(found.queues, columns, row, as_json=as_json, nothing="no temporary queues")

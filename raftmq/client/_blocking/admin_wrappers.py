@@ -157,6 +157,9 @@ class BlockingAdmin(_Part[Admin]):
     list_topics = waited(Admin.list_topics)
     describe_topic = waited(Admin.describe_topic)
     describe_producers = waited(Admin.describe_producers)
+    create_virtual_host = waited(Admin.create_virtual_host)
+    delete_virtual_host = waited(Admin.delete_virtual_host)
+    list_virtual_hosts = waited(Admin.list_virtual_hosts)
     set_quota = waited(Admin.set_quota)
     delete_quota = waited(Admin.delete_quota)
     list_quotas = waited(Admin.list_quotas)
@@ -279,6 +282,7 @@ class BlockingUsers(_Part[Users]):
 
     add = waited(Users.add)
     set_password = waited(Users.set_password)
+    set_verifiers = waited(Users.set_verifiers)
     delete = waited(Users.delete)
     add_key = waited(Users.add_key)
     withdraw_key = waited(Users.withdraw_key)

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn, Protocol
 
+from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
 from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.jwt_tokens import TokenVerifier
@@ -186,17 +187,23 @@ class Authenticator:
             self.note_failure(name, address)
             raise Unauthenticated(WRONG)
         self._limits.check(name, address)
-        mechanism = next(iter(MECHANISMS))
         # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
         async with self._hashing:
             self._limits.check(name, address)
-            if not await asyncio.to_thread(matches, self._verifier(name, mechanism), password):
+            if not await asyncio.to_thread(self._password_check(name), password):
                 self._wrong[shown] = version
                 if len(self._wrong) > REMEMBERED:
                     self._wrong.popitem(last=False)
                 self._failed(name, address)
         self._limits.succeeded(name, address)
         return Caller.user(name)
+
+    def _password_check(self, name: str) -> Callable[[str], bool]:
+        """Return the function that checks a password of `name`. It takes equally long for every name."""
+        for mechanism in rabbitmq_passwords.MECHANISMS:
+            if (imported := self._users().verifier(name, mechanism)) is not None:
+                return partial(rabbitmq_passwords.matches, imported)
+        return partial(matches, self._verifier(name, next(iter(MECHANISMS))))
 
     # -- access keys -------------------------------------------------------------------------------------------------
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 from raftmq.common.auth.callers import Caller, CallerKind
-from raftmq.common.auth.rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rules, is_own, rights
+from raftmq.common.auth.rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rule, Rules, is_own, rights
+from raftmq.common.virtual_hosts import VirtualHost
 
 NAME_CHARACTERS = 250
 """One more than the longest valid name. Longer names are decided and cached by this many leading characters."""
@@ -67,13 +68,31 @@ class Permissions:
         """
         return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
 
-    def may_with_any(self, caller: Caller, resource: Resource, operation: Operation) -> bool:
-        """Return whether any rule allows `caller` this operation on some name. Deny rules are not considered."""
+    def may_with_any(
+        self, caller: Caller, resource: Resource, operation: Operation, vhost: VirtualHost | None = None
+    ) -> bool:
+        """Return whether any rule allows `caller` this operation on some name, in `vhost` if that is given.
+
+        Deny rules are not considered.
+        """
         if caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True
+        return any(
+            rule.resource is resource and rule.allow & operation and (vhost is None or rule.reaches(vhost.prefix))
+            for rule in self._rules_of(caller)
+        )
+
+    def may_use(self, caller: Caller, vhost: VirtualHost) -> bool:
+        """Return whether `caller` may connect to a virtual host. "/" admits everyone, and any other needs a rule that
+        allows something in it.
+        """
+        if not vhost.prefix or caller.kind is CallerKind.NODE or caller.name in self.administrators:
+            return True
+        return any(rule.allow and rule.reaches(vhost.prefix) for rule in self._rules_of(caller))
+
+    def _rules_of(self, caller: Caller) -> Iterator[Rule]:
         users = map(self._rules().get, (caller.name, EVERYONE))
-        found = (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
-        return any(rule.resource is resource and rule.allow & operation for rule in found)
+        return (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
 
     def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
         """Return whether `caller` may describe the resource. It is meant for listings, and bypasses the cache."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 
-from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, Operation, Resource, Rule
+from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, BASIC_RESOURCES, Operation, Resource, Rule
 
 READ, WRITE, CREATE, ALTER, _, DESCRIBE = map(int, Operation)
 
@@ -24,14 +24,14 @@ class Role(Enum):
 
 
 _EVERYWHERE = {
-    Role.ADMINISTRATOR: dict.fromkeys(Resource, ALL_OPERATIONS),
+    Role.ADMINISTRATOR: dict.fromkeys(BASIC_RESOURCES, ALL_OPERATIONS),
     Role.OPERATOR: {
         Resource.TOPIC: CREATE | ALTER | DESCRIBE,
         Resource.GROUP: ALTER | DESCRIBE,
         Resource.EXCHANGE: DESCRIBE,
         Resource.CLUSTER: ALTER | DESCRIBE,
     },
-    Role.MONITORING: dict.fromkeys(Resource, DESCRIBE),
+    Role.MONITORING: dict.fromkeys(BASIC_RESOURCES, DESCRIBE),
 }
 _NAMED = {
     Role.PRODUCER: {Resource.TOPIC: WRITE, Resource.EXCHANGE: WRITE},

@@ -7,6 +7,9 @@ and whatever no rule allows is denied. Any permission on a resource includes des
     billing  topic     invoices.*  read, write
     *        topic     public.*    read
     billing  topic     invoices.x                write
+
+"*" covers all virtual hosts. Every other prefix stays within one: "live~*" is all of the virtual host "live", "~*" is
+all of "/", and "li*" does not match "live~orders".
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ NAME_MAX = 249
 """The maximum number of characters in the name of a topic, a group or an exchange."""
 VHOST_SEPARATOR = "~"
 """The character between a virtual host and a name in it, as in "live~orders". See ``raftmq.common.virtual_hosts``."""
+DEFAULT_VHOST_NAMES = "~*"
+"""The name in a rule that matches everything in the virtual host "/", whose names have no prefix."""
 _OWN_TOPIC, _OWN = "__groups", "__raftmq"
 
 
@@ -75,6 +80,13 @@ class Resource(IntEnum):
     EXCHANGE = 3
     CLUSTER = 4
     """Everything else. The cluster has no name, so rules use "*"."""
+    BINDING = 70
+    """The ends of bindings, as RabbitMQ authorizes them. A user may add and remove the bindings from an exchange with
+    READ to a queue or an exchange with WRITE, without any permission to alter the one or to publish to the other."""
+
+
+BASIC_RESOURCES = (Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE, Resource.CLUSTER)
+"""The resources that every cluster version knows. Their permissions include all that BINDING can allow."""
 
 
 @frozen
@@ -92,6 +104,13 @@ class Rule:
     def key(self) -> tuple[str, Resource, str]:
         return self.user, self.resource, self.name
 
+    def reaches(self, vhost_prefix: str) -> bool:
+        """Return whether this rule can match a queue or an exchange in the virtual host with this prefix."""
+        if self.resource in (Resource.GROUP, Resource.CLUSTER):
+            return False
+        own_prefix = self.name[: self.name.find(VHOST_SEPARATOR) + 1]
+        return self.name == ANY_NAME or own_prefix.removeprefix(VHOST_SEPARATOR) == vhost_prefix
+
 
 Key = tuple[Resource, str]
 
@@ -105,8 +124,14 @@ class UserRules:
     def matching(self, resource: Resource, name: str) -> Iterator[Rule]:
         if rule := self.by_name.get((resource, name)):
             yield rule
+        shortest = 0  # The name of a group may contain the separator, but has no virtual host.
+        if resource is not Resource.GROUP:
+            shortest = name.find(VHOST_SEPARATOR) + 1
+            if not shortest and name != ANY_NAME and (rule := self.by_name.get((resource, DEFAULT_VHOST_NAMES))):
+                yield rule
         for length in self.prefix_lengths:
-            if length <= len(name) and (rule := self.by_name.get((resource, name[:length] + "*"))):
+            fits = not length or shortest <= length <= len(name)
+            if fits and (rule := self.by_name.get((resource, name[:length] + "*"))):
                 yield rule
 
 

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 RULES_MAX = 10_000
 """The maximum number of rules. A rule is a pair of a user and a name, with any number of operations."""
-_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}|[a-zA-Z0-9._-]{0,248}\*")
-"""Matches the name or prefix of a topic or an exchange."""
+_NAME = re.compile(r"(?=.{1,249}$)([\w.-]+~)?([\w.-]+|[\w.-]*\*)|~\*", re.ASCII)
+"""Matches the name or prefix of a topic or an exchange, which may begin with the prefix of a virtual host."""
 
 
 @frozen

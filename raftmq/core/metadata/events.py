@@ -22,6 +22,7 @@ from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import UserEvent
+from raftmq.core.metadata.virtual_hosts import VirtualHostEvent
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, TopicSettings
@@ -233,6 +234,7 @@ Event = (
     | QuotaEvent
     | UserEvent
     | RulesSet
+    | VirtualHostEvent
 )
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
 from raftmq.core.metadata.validation import check_name, fits, present
 from raftmq.errors import (
@@ -293,6 +294,8 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
     another kind or alternate), or PreconditionFailed (the cluster has too many exchanges).
     """
     check_name(wanted.name, "name", "an exchange")
+    virtual_hosts.require_existing(image, wanted.name)
+    virtual_hosts.require_same(wanted.name, wanted.alternate, "alternate_exchange")
     _check_label(wanted.label, "label")
     if wanted.alternate == wanted.name:
         raise InvalidArgument("an exchange cannot be its own alternate exchange", field="alternate_exchange")
@@ -423,6 +426,7 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
     for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
         if is_own(name):
             raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
+        virtual_hosts.require_same(exchange.name, name, field)
     kind = exchange.kind
     if binding.routing_key and kind not in (ExchangeKind.DIRECT, ExchangeKind.TOPIC):
         raise InvalidArgument(

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from raftmq.common.auth.rules import VHOST_SEPARATOR, Resource, Rule
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.core.metadata.acls import RulesSet
@@ -27,7 +28,8 @@ from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, 
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
-from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
+from raftmq.core.metadata.virtual_hosts import VirtualHostEvent
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
@@ -47,7 +49,7 @@ BROUGHT = {
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
     12: "queues and topics of the clients of SQS and SNS, access keys",
-    13: "metadata snapshots, and the corrected rules for queues, log compaction and timers",
+    13: "virtual hosts, metadata snapshots, and the corrected rules for queues, log compaction and timers",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -73,6 +75,8 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may announce thei
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have SQS queue attributes, and users may have access keys
+VIRTUAL_HOSTS = 13  # AMQP virtual hosts may be created, and ACL rules may name them
+RABBITMQ_USERS = 13  # users may have a password hash from RabbitMQ, and ACL rules may be about bindings
 LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
 REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 CONSUMER_TIMEOUTS = 13  # the stored declaration of an AMQP queue may have ``x-consumer-timeout``
@@ -104,9 +108,15 @@ def needed_for(event: Event) -> int:
         return 2
     if isinstance(event, SealsRequired):
         return SEALS
+    if isinstance(event, VirtualHostEvent):
+        return VIRTUAL_HOSTS
+    if isinstance(event, UserSet) and event.is_imported:
+        return RABBITMQ_USERS
     if isinstance(event, SessionEnded):
         return LOGOUTS
-    if isinstance(event, UserEvent | RulesSet):
+    if isinstance(event, RulesSet):
+        return max(map(_needed_for_rule, event.rules), default=USERS)
+    if isinstance(event, UserEvent):
         return USERS
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
@@ -117,6 +127,22 @@ def needed_for(event: Event) -> int:
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
         return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+
+
+def _needed_for_rule(rule: Rule) -> int:
+    if rule.resource is Resource.BINDING:
+        return RABBITMQ_USERS
+    return VIRTUAL_HOSTS if rule.resource is not Resource.GROUP and VHOST_SEPARATOR in rule.name else USERS
+
+
+def batch_bytes_max(cluster_version: int) -> int:
+    """Return the highest `max_batch_bytes` that a topic can have at this cluster version.
+
+    Front ends use this so that their clients can still create topics and queues during an upgrade.
+    """
+    if NEW_CLUSTER < cluster_version < LARGE_BATCHES:
+        return SMALL_BATCH_BYTES
+    return TOPIC_SETTINGS["max_batch_bytes"].high
 
 
 def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:

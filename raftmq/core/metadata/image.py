@@ -30,6 +30,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord,
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
 from raftmq.core.metadata.validation import fits, present
+from raftmq.core.metadata.virtual_hosts import VirtualHostEvent, VirtualHosts, replay_virtual_host
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.settings import TopicSettings
 
@@ -196,6 +197,7 @@ class MetadataImage:
     quotas: Quotas = field(default_factory=_empty)
     exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
     """The topics and exchanges that bindings and alternates name all exist."""
+    virtual_hosts: VirtualHosts = field(default_factory=_empty)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
     topic_names: Mapping[int, str] = field(default_factory=_empty)
@@ -289,6 +291,8 @@ class MetadataImage:
             return replay_queue_group(self, event)
         if isinstance(event, QuotaEvent):
             return replace(self, quotas=replay_quota(self.quotas, event))
+        if isinstance(event, VirtualHostEvent):
+            return replace(self, virtual_hosts=replay_virtual_host(self.virtual_hosts, event))
         if isinstance(event, UserEvent):
             return replace(self, users=replay_user(self.users, event))
         if isinstance(event, RulesSet):
@@ -376,6 +380,7 @@ class MetadataImage:
             self.next_queue_group_id,
             sorted(self.exchanges.items()),
             sorted(self.quotas.items()),
+            *sorted(self.virtual_hosts.items()),
             self.users.content(),
             all_rules(self.rules),
         )

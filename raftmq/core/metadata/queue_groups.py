@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.exchanges import check_routing_key
 from raftmq.core.metadata.immutable_maps import with_changes, without
-from raftmq.core.metadata.validation import check_name, fits, present
+from raftmq.core.metadata.validation import GROUP, check_name, fits, present
 from raftmq.errors import (
     InvalidArgument,
     PreconditionFailed,
@@ -160,7 +161,7 @@ def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | N
 
 def check_group_name(name: str) -> None:
     """Raise InvalidArgument if `name` is not a valid group name."""
-    check_name(name, "group", "a group")
+    check_name(name, "group", GROUP)
 
 
 def check_settings(settings: QueueSettings) -> None:
@@ -186,6 +187,8 @@ def check_settings(settings: QueueSettings) -> None:
 def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     """Validate the dead-letter topic. Raises InvalidArgument or UnknownTopic."""
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
+    virtual_hosts.require_same(request.topic, name, field)
+    virtual_hosts.require_same(request.topic, request.settings.dead_letter_exchange, "settings.dead_letter_exchange")
     if not name:
         if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
             raise InvalidArgument("dead_letter_remove requires a dead-letter topic or exchange", field=field)

@@ -24,12 +24,14 @@ from raftmq.common.auth.rules import Rule, Rules, with_rules
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.common.schema import Schema
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import SharedMap, changed_keys, differences
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.core.metadata.users import AccessKeyMade, Users, UserSet
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import metadata_rows_pb2 as rows_pb2
 from raftmq.internal.v1 import storage_pb2
@@ -70,6 +72,8 @@ class Table(IntEnum):
     """The user name follows."""
     RULE = 13
     """The user name, a zero byte, the kind of resource as one byte, and the name of the resource follow."""
+    VIRTUAL_HOST = 70
+    """The prefix of the virtual host follows."""
 
     def key(self, *parts: int | str) -> bytes:
         encoded = (part.encode() if isinstance(part, str) else part.to_bytes(_NUMBER_BYTES, "big") for part in parts)
@@ -112,6 +116,9 @@ def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | 
             *_table_changes(Table.QUEUE_GROUP, rows_pb2.MetadataQueueGroupRow, before.queue_groups, after.queue_groups),
             *_exchange_changes(before.exchanges, after.exchanges),
             *_table_changes(Table.QUOTA, storage_pb2.ClientQuotaSet, before.quotas, after.quotas),
+            *_table_changes(
+                Table.VIRTUAL_HOST, storage_pb2.VirtualHostCreated, before.virtual_hosts, after.virtual_hosts
+            ),
             *_user_changes(before.users, after.users),
             *_rule_changes(before.rules, after.rules),
         )
@@ -220,6 +227,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
     quotas = _records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
+    vhosts = _records(VirtualHostCreated, storage_pb2.VirtualHostCreated, tables[Table.VIRTUAL_HOST])
     image = MetadataImage(
         **{name: getattr(head, name) for name in _COUNTERS},
         nodes=_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
@@ -229,6 +237,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         queue_groups=_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
         quotas=_by(lambda quota: quota.client_id, quotas),
         exchanges=_by(lambda exchange: exchange.name, _exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])),
+        virtual_hosts=_by(lambda vhost: VirtualHost(vhost.name).prefix, vhosts),
         users=_users(tables),
         rules=with_rules({}, list(_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
     )

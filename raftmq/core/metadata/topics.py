@@ -18,6 +18,7 @@ from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
 from raftmq.common.schema import Value
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.events import (
     Event,
     PartitionAssigned,
@@ -123,6 +124,7 @@ def create_topic(
     than the cluster may have) or NotEnoughReplicas (too few nodes are up for a majority of the replicas).
     """
     check_name(request.name)
+    virtual_hosts.require_existing(image, request.name)
     if request.name in image.topics:
         raise AlreadyExists(f"topic {request.name} exists", field="name")
     partitions = request.partitions or policy.partitions

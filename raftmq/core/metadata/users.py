@@ -13,6 +13,7 @@ from dataclasses import field, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.immutable_maps import with_changes, without
@@ -48,7 +49,11 @@ class UserSet:
     deleted and added again stay invalid.
     """
     verifiers: tuple[Verifier, ...]
-    """One password verifier for each SCRAM mechanism."""
+    """One password verifier for each SCRAM mechanism, or a single one that was imported from RabbitMQ."""
+
+    @property
+    def is_imported(self) -> bool:
+        return _is_imported(self.verifiers)
 
 
 @frozen
@@ -264,11 +269,15 @@ def check_name(name: str, where: str) -> None:
         raise InvalidArgument("a user name must have 1 to 128 characters from a-z, A-Z, 0-9 and '._@+-'", field=where)
 
 
+def _is_imported(verifiers: Sequence[Verifier]) -> bool:
+    return len(verifiers) == 1 and verifiers[0].mechanism in rabbitmq_passwords.MECHANISMS
+
+
 def _check(verifiers: Sequence[Verifier]) -> None:
-    if sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
+    if not _is_imported(verifiers) and sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
         raise InvalidArgument(f"must have one SCRAM verifier for each of {', '.join(MECHANISMS)}", field="verifiers")
     for number, verifier in enumerate(verifiers):
-        size = 32 if verifier.mechanism == "SCRAM-SHA-256" else 64
+        size = 64 if verifier.mechanism == "SCRAM-SHA-512" else 32
         where = f"verifiers[{number}]"
         if len(verifier.salt) not in SALT_BYTES:
             raise InvalidArgument("must be 8 to 64 bytes long", field=f"{where}.salt")

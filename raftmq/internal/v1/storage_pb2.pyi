@@ -779,6 +779,8 @@ class MetadataEvent(_message.Message):
     BINDING_ADDED_FIELD_NUMBER: _builtins.int
     BINDING_REMOVED_FIELD_NUMBER: _builtins.int
     EXCHANGE_RELABELLED_FIELD_NUMBER: _builtins.int
+    VIRTUAL_HOST_CREATED_FIELD_NUMBER: _builtins.int
+    VIRTUAL_HOST_DELETED_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_SET_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_DELETED_FIELD_NUMBER: _builtins.int
     USER_SET_FIELD_NUMBER: _builtins.int
@@ -834,6 +836,10 @@ class MetadataEvent(_message.Message):
     @_builtins.property
     def exchange_relabelled(self) -> Global___ExchangeRelabelled: ...
     @_builtins.property
+    def virtual_host_created(self) -> Global___VirtualHostCreated: ...
+    @_builtins.property
+    def virtual_host_deleted(self) -> Global___VirtualHostDeleted: ...
+    @_builtins.property
     def client_quota_set(self) -> Global___ClientQuotaSet: ...
     @_builtins.property
     def client_quota_deleted(self) -> Global___ClientQuotaDeleted: ...
@@ -878,6 +884,8 @@ class MetadataEvent(_message.Message):
         binding_added: Global___BindingAdded | None = ...,
         binding_removed: Global___BindingRemoved | None = ...,
         exchange_relabelled: Global___ExchangeRelabelled | None = ...,
+        virtual_host_created: Global___VirtualHostCreated | None = ...,
+        virtual_host_deleted: Global___VirtualHostDeleted | None = ...,
         client_quota_set: Global___ClientQuotaSet | None = ...,
         client_quota_deleted: Global___ClientQuotaDeleted | None = ...,
         user_set: Global___UserSet | None = ...,
@@ -889,11 +897,11 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -948,6 +956,44 @@ class ClientQuotaDeleted(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClientQuotaDeleted: _TypeAlias = ClientQuotaDeleted  # noqa: Y015
+
+@_typing.final
+class VirtualHostCreated(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VirtualHostCreated: _TypeAlias = VirtualHostCreated  # noqa: Y015
+
+@_typing.final
+class VirtualHostDeleted(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VirtualHostDeleted: _TypeAlias = VirtualHostDeleted  # noqa: Y015
 
 @_typing.final
 class UserSet(_message.Message):
@@ -1186,7 +1232,7 @@ class AccessRule(_message.Message):
     user: _builtins.str
     """"*": all users."""
     resource: _builtins.int
-    """1: topics, 2: groups, 3: exchanges, 4: the cluster."""
+    """1: topics, 2: groups, 3: exchanges, 4: the cluster, 70: the ends of bindings."""
     name: _builtins.str
     """A name, a prefix with "*" behind it, or "*"."""
     allow: _builtins.int

@@ -40,6 +40,7 @@ from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.node.broker.queues.worker_stream import serve_work
 from raftmq.node.broker.transactions import TransactionService
+from raftmq.node.broker.virtual_hosts import VirtualHostMethods
 from raftmq.node.controller.operation_driver import Operations
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.coordinator import Coordinator
@@ -79,6 +80,7 @@ def register_services(
     entries: dict[str, MethodHandler | StreamHandler] = {
         **BrokerService(view, facts, clock, dispatcher).entries(),
         **AdminService(view, dispatcher).entries(),
+        **VirtualHostMethods(view, dispatcher).entries(),
         **ClusterService(view, store, nodes, health, security).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),

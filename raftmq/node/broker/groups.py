@@ -17,6 +17,7 @@ from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
 from raftmq.core.metadata.features import REWIND
 from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.core.metadata.validation import BROKER_NAME
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import (
     InvalidArgument,
@@ -58,11 +59,11 @@ def group_name(name: str) -> str:
     return name
 
 
-def _name(text: str, field: str) -> None:
+def _name(text: str, field: str, pattern: re.Pattern[str] = _NAME) -> None:
     """Validate a topic name or an instance id."""
     if not text:
         raise InvalidArgument("is required", field=field)
-    if not _NAME.fullmatch(text):
+    if not pattern.fullmatch(text):
         raise InvalidArgument("must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'", field=field)
 
 
@@ -91,7 +92,7 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     if len(request.topics) > TOPICS_MAX:
         raise InvalidArgument(f"at most {TOPICS_MAX} topics are allowed, but got {len(request.topics)}", field="topics")
     for position, topic in enumerate(request.topics):
-        _name(topic, f"topics[{position}]")
+        _name(topic, f"topics[{position}]", BROKER_NAME)
     if request.assignor not in groups_pb2.Assignor.values():
         raise InvalidArgument(f"assignor {request.assignor} is not supported", field="assignor")
     if request.member_epoch == 0 and not request.leave and not request.topics:

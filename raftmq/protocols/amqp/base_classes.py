@@ -16,9 +16,9 @@ from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.flow_control import FlowControl
 from raftmq.protocols.amqp.methods import METHOD
+from raftmq.protocols.amqp.node import AmqpNode
 from raftmq.protocols.amqp.session import Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
-from raftmq.protocols.amqp.vhost import VirtualHost
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES
 
 
@@ -28,9 +28,9 @@ class BaseConnection(FlowControl, ABC):
     session: Session
     activity: ClientActivity
 
-    def __init__(self, vhost: VirtualHost) -> None:
-        super().__init__(vhost.context)
-        self.vhost = vhost
+    def __init__(self, node: AmqpNode) -> None:
+        super().__init__(node.context)
+        self.node = node
         self.frame_bytes = UNAUTHENTICATED_BYTES
         """The largest frame that either side may send."""
         self.quota_credit = 1

@@ -19,7 +19,6 @@ from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations, methods, permissions
 from raftmq.protocols.amqp.base_classes import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.consuming import ChannelSubscriber
-from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, to_amqp_error
 from raftmq.protocols.amqp.methods import BODY, HEADER, METHOD
 from raftmq.protocols.amqp.publishing import PUBLISH, ChannelPublisher, Waiting
@@ -47,7 +46,7 @@ class Channel(BaseChannel):
         super().__init__(connection, number)
         self.publisher = ChannelPublisher(self)
         self.subscriber = ChannelSubscriber(self)
-        self._topology = connection.vhost.topology
+        self._topology = connection.node.topology
         self._session = connection.session
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._code = b""
@@ -176,7 +175,7 @@ class Channel(BaseChannel):
         await self.publisher.flush()
         await self.subscriber.flush()
         if had_consumers:
-            await self.connection.vhost.gossip.sync()
+            await self.connection.node.gossip.sync()
 
     def _confirm_select(self, request: requests.ConfirmSelect) -> None:
         if self.publisher.held is not None:
@@ -262,23 +261,23 @@ class Channel(BaseChannel):
         return name
 
     async def _queue_declare(self, request: requests.QueueDeclare) -> None:
-        queues, name = self.connection.vhost.queues, _stripped(request.name)
+        queues, vhost, name = self.connection.node.queues, self._session.vhost, _stripped(request.name)
         if name.startswith(REPLIES):  # a responder checks whether the requester is still there
-            if name != REPLIES and await queues.find(own_name(name)) is None:
-                raise not_found("queue", name)
+            if name != REPLIES and await queues.find(vhost.broker_name(name)) is None:
+                raise not_found("queue", name, vhost)
             self.reply(request, "queue.declare_ok", name=name, consumers=1)
             return
         if request.passive:
             name = self._queue_name(request.name)
-            queue = await self._topology.queue(self._session, name, permissions.to_see(own_name(name)))
+            queue = await self._topology.queue(self._session, name, permissions.to_see(vhost.broker_name(name)))
         else:
             if self.connection.context.cluster.image.cluster_version < features.CONSUMER_TIMEOUTS:
                 request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
             wanted = declarations.declared_queue(
-                name, request.durable, request.exclusive, request.auto_delete, request.arguments
+                name, request.durable, request.exclusive, request.auto_delete, request.arguments, vhost
             )
             if wanted.dead_letters_overflow:
-                self.connection.vhost.require_cluster_version(
+                self.connection.node.require_cluster_version(
                     "reject-publish-dlx", features.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
                 )
             queue = await self._topology.declare_queue(self._session, wanted)
@@ -323,7 +322,13 @@ class Channel(BaseChannel):
             await self._topology.require_exchange(self._session, name)
         else:
             wanted = declarations.declared_exchange(
-                name, request.type, request.durable, request.auto_delete, request.internal, request.arguments
+                name,
+                request.type,
+                request.durable,
+                request.auto_delete,
+                request.internal,
+                request.arguments,
+                self._session.vhost,
             )
             await self._topology.declare_exchange(self._session, wanted)
         self.reply(request, "exchange.declare_ok")

@@ -28,9 +28,9 @@ from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
 from raftmq.protocols.amqp.flow_control import WRITE_BYTES
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, FRAME_OVERHEAD, HEARTBEAT, METHOD, PROTOCOL
+from raftmq.protocols.amqp.node import AmqpNode
 from raftmq.protocols.amqp.session import METHOD_S, Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
-from raftmq.protocols.amqp.vhost import VirtualHost
 from raftmq.protocols.listener import HANDSHAKE_S, ConnectionRegistry, peer_of
 from raftmq.version import __version__
 
@@ -81,9 +81,9 @@ class Connection(BaseConnection):
     activity: AmqpActivity
 
     def __init__(
-        self, vhost: VirtualHost, registry: ConnectionRegistry[Connection], rejected: ConnectionRegistry[Connection]
+        self, node: AmqpNode, registry: ConnectionRegistry[Connection], rejected: ConnectionRegistry[Connection]
     ) -> None:
-        super().__init__(vhost)
+        super().__init__(node)
         self.channels: dict[int, Channel] = {}
         self.ending: asyncio.Task[None] | None = None
         self._registry = registry
@@ -251,7 +251,7 @@ class Connection(BaseConnection):
         self.activity.introduce(request.properties)
         capabilities = request.properties.get("capabilities")
         self._client = capabilities if isinstance(capabilities, dict) else {}
-        await self.vhost.until_ready()
+        await self.node.until_ready()
         try:
             await self.session.authenticate(request.mechanism, request.response)
         except RaftmqError as error:
@@ -281,9 +281,8 @@ class Connection(BaseConnection):
             raise AmqpError(
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
-        if request.vhost not in ("/", ""):
-            raise AmqpError(Code.NOT_ALLOWED, f"vhost {request.vhost} not found: raftmq has only the virtual host '/'")
-        self.vhost.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
+        await self.session.open_vhost(request.vhost)
+        self.node.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
             self.flow_changed()
@@ -317,10 +316,12 @@ class Connection(BaseConnection):
             )
 
     def reauthorize(self) -> None:
-        """Recheck the client's access after users or ACLs have changed, and close the connection or channels that lost
-        it."""
+        """Recheck the client's access after users, ACLs or virtual hosts have changed, and close the connection or
+        channels that lost it."""
         if self._is_open and self.session.has_ended:
             self.close_with(AmqpError(Code.CONNECTION_FORCED, "the user was deleted, or its password was changed"))
+        elif self._is_open and not self.session.has_vhost_access:
+            self._close_for(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
         for channel in list(self.channels.values()):
             try:
                 channel.subscriber.reauthorize()
@@ -422,7 +423,7 @@ class Connection(BaseConnection):
                 if channel.busy is not None:
                     channel.busy.cancel()
             for queue in self._queues:
-                self.vhost.queues.delete_now(queue)
+                self.node.queues.delete_now(queue)
             self.channels.clear()
         if is_requested and is_safe and not self._is_closing:
             self._confirm_close()
@@ -431,4 +432,4 @@ class Connection(BaseConnection):
 
     async def _delete_queues(self) -> None:
         if self._queues:
-            await self.vhost.queues.delete(*self._queues)
+            await self.node.queues.delete(*self._queues)

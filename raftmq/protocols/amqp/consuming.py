@@ -11,10 +11,11 @@ from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from raftmq.common.virtual_hosts import local_name
 from raftmq.protocols.amqp import fields, methods, permissions, x_death
 from raftmq.protocols.amqp.base_classes import BaseChannel
 from raftmq.protocols.amqp.consumer_timeout import AcknowledgementTimer
-from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority, own_name
+from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
 from raftmq.protocols.amqp.queue import Message, Queue, Settlement
@@ -86,9 +87,10 @@ class ChannelSubscriber:
     def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
         self.connection = channel.connection
-        self._vhost = channel.connection.vhost
-        self._counts = self._vhost.context.messages
-        self.quotas = self._vhost.context.calls.quotas
+        self._node = channel.connection.node
+        self._vhost = channel.connection.session.vhost
+        self._counts = self._node.context.messages
+        self.quotas = self._node.context.calls.quotas
         self.prefetch = 0
         """The prefetch limit of each new consumer, or 0 for no limit."""
         self.limit = UNACKNOWLEDGED_MAX
@@ -134,9 +136,9 @@ class ChannelSubscriber:
         if len(self.consumers) >= CONSUMERS_MAX:
             raise AmqpError(Code.NOT_ALLOWED, f"a channel can have at most {CONSUMERS_MAX} consumers")
         queue = None if request.name == REPLIES else await self._readable(request.name)
-        priority, queues = consumer_priority(request.arguments, request.name), self._vhost.queues
+        priority, queues = consumer_priority(request.arguments, request.name, self._vhost), self._node.queues
         queue = queue or self._reply_queue(request)
-        in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name)} in exclusive use")
+        in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name, self._vhost)} in exclusive use")
         if queues.is_in_exclusive_use(queue) or (request.exclusive and queues.consumers(queue.key)):
             raise in_use
         if not self._channel.is_open:
@@ -145,18 +147,19 @@ class ChannelSubscriber:
         queue.add(consumer)
         if not queue.declared.exclusive:
             # If two nodes do this concurrently, at least one sees the other's consumer afterwards.
-            await self._vhost.gossip.sync()
+            await self._node.gossip.sync()
             if queues.consumers(queue.key) > 1 and (request.exclusive or queues.is_in_exclusive_use(queue)):
                 raise in_use
         if queue.is_gone:
-            raise not_found("queue", request.name)
+            raise not_found("queue", request.name, self._vhost)
         self._channel.reply(request, "basic.consume_ok", tag=request.tag)
         consumer.is_started = True
         queue.consumers.resume(consumer)
         queue.feed()
 
     async def _readable(self, name: str) -> Queue:
-        return await self._vhost.topology.queue(self.connection.session, name, permissions.to_read(own_name(name)))
+        permission = permissions.to_read(self._vhost.broker_name(name))
+        return await self._node.topology.queue(self.connection.session, name, permission)
 
     def _reply_queue(self, request: requests.BasicConsume) -> Queue:
         if not request.no_ack:
@@ -164,22 +167,22 @@ class ChannelSubscriber:
         if self._channel.reply_queue:
             raise precondition_failed("reply consumer already set")
         self.connection.session.require_any_permission()
-        name = self._vhost.queues.generate_name(f"{REPLIES}.")
+        name = self._node.queues.generate_name(f"{REPLIES}.")
         self._channel.reply_queue = name.encode()
         declared = Declaration(name, durable=False, exclusive=True, auto_delete=True)
-        return self._vhost.queues.add(name, declared, self.connection.session)
+        return self._node.queues.add(self._vhost.broker_name(name), declared, self.connection.session)
 
     async def cancel(self, request: requests.BasicCancel) -> None:
         if (consumer := self.consumers.get(request.tag)) is not None:
             self._remove(consumer)
             consumer.queue.feed()  # another one may be the active one now
             if not consumer.queue.declared.exclusive:
-                await self._vhost.gossip.sync()
+                await self._node.gossip.sync()
         self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
 
     def _remove(self, consumer: Consumer) -> None:
         del self.consumers[consumer.tag]
-        if consumer.queue.key.startswith(REPLIES):
+        if local_name(consumer.queue.key).startswith(REPLIES):
             self._channel.reply_queue = b""
         self.touched[consumer.queue] = None
         consumer.queue.remove(consumer)
@@ -205,7 +208,7 @@ class ChannelSubscriber:
     async def get(self, request: requests.BasicGet) -> None:
         queue = await self._readable(request.name)
         await self.wait_for_dead_letters(queue)
-        if self._vhost.context.calls.quotas.active:
+        if self._node.context.calls.quotas.active:
             await self.connection.session.wait_for_quota()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
             raise precondition_failed(f"a channel can have at most {UNACKNOWLEDGED_MAX} unacknowledged messages")
@@ -260,7 +263,7 @@ class ChannelSubscriber:
     def _timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
         """Return the consumer timeout: the consumer's, or else the queue's, or else the cluster's. 0 means none."""
         own = 0 if consumer is None else consumer.timeout_ms
-        return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._vhost.context.consumer_timeout_ms
+        return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._node.context.consumer_timeout_ms
 
     def unacknowledged(self) -> Iterator[Unacknowledged]:
         """Yield the delivered messages, oldest first, and then those whose settlement waits for ``tx.commit``."""

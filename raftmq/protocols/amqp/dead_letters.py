@@ -14,12 +14,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.protocols.amqp.context import AmqpContext
-from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration, own_name
+from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
@@ -38,38 +39,39 @@ class DeadLetterRoutes:
     def __init__(self, context: AmqpContext, routes: Routes) -> None:
         self._context = context
         self._routes = routes
-        self._waiting: deque[tuple[Envelope, list[str], bytes]] = deque()
+        self._waiting: deque[tuple[VirtualHost, Envelope, list[str], bytes]] = deque()
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
-    def route_dead_letter(self, declared: Declaration, message: Message, reason: str) -> None:
+    def route_dead_letter(self, queue: str, declared: Declaration, message: Message, reason: str) -> None:
         """Dead-letter a message that cannot be parked, or drop it if its queue has no dead-letter exchange."""
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:
             self._context.messages["dropped"] += 1
             return
         key = declared.arguments.get("x-dead-letter-routing-key")
-        self._waiting.append(
-            (*dead_letter_envelope(message.envelope, declared.name, reason, exchange, key), message.body)
-        )
+        vhost = VirtualHost.containing(queue)
+        envelope, keys = dead_letter_envelope(message.envelope, declared.name, reason, exchange, key, vhost)
+        self._waiting.append((vhost, envelope, keys, message.body))
         if len(self._waiting) > 1:
             return
         while self._waiting:
-            envelope, keys, body = self._waiting[0]
+            vhost, envelope, keys, body = self._waiting[0]
             size = len(body) + envelope.size
             self._context.add_in_flight(size)
-            self._put(self._routes.at_once(envelope, keys) or Route(()), envelope, body, Receipt(self._ended, size))
+            route = self._routes.at_once(vhost, envelope, keys) or Route(())
+            self._put(vhost, route, envelope, body, Receipt(self._ended, size))
             self._waiting.popleft()
 
     def _ended(self, receipt: Receipt) -> None:
         self._context.add_in_flight(-receipt.size)
         self._context.messages["dropped"] += receipt.error is not None
 
-    def _put(self, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
+    def _put(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
         targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
         self._context.messages["dead_lettered" if targets else "dropped"] += 1
         for target in targets:
             put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
-            put(for_queue(envelope, target.declared.name), body, receipt, route.delay_ms(envelope))
+            put(for_queue(envelope, target.declared.name, vhost), body, receipt, route.delay_ms(envelope))
         receipt.done()
 
     def carrier(self, topic: TopicRecord, group: QueueGroupRecord) -> Carrier | None:
@@ -79,10 +81,14 @@ class DeadLetterRoutes:
     async def _carry(
         self, topic: TopicRecord, group: QueueGroupRecord, dead_letters: Sequence[DeadLetter]
     ) -> list[bool]:
-        declared, exchange = declared_of(topic), group.settings.dead_letter_exchange
+        declared, exchange_key = declared_of(topic), group.settings.dead_letter_exchange
+        vhost, exchange = VirtualHost.containing(topic.name), local_name(exchange_key)
         # The group's settings decide, since an operator may have changed them. The declaration has the AMQP spelling.
         spelled = declared.arguments.get("x-dead-letter-exchange", exchange)
-        exchange = "" if exchange == DEFAULT_EXCHANGE else spelled if own_name(spelled) == exchange else exchange
+        if exchange == DEFAULT_EXCHANGE:
+            exchange = ""
+        elif vhost.broker_name(spelled) == exchange_key:
+            exchange = spelled
         key = group.settings.dead_letter_routing_key or None
         if key is None and declared.arguments.get("x-dead-letter-routing-key") == "":
             key = ""
@@ -92,13 +98,13 @@ class DeadLetterRoutes:
                 seals = self._context.cluster.image.users.seals
                 original = envelope_of(dead_letter.record, declared.name, seals, dead_letter.append_time_ms)
                 reason = _reason(declared, dead_letter)
-                envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key)
-                route = self._routes.at_once(envelope, keys) or await self._routes.surely(envelope, keys)
+                envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key, vhost)
+                route = self._routes.at_once(vhost, envelope, keys) or await self._routes.surely(vhost, envelope, keys)
                 if route.rejection or (route.fills_memory and self._context.is_memory_full):
                     break
                 outcomes.append(asyncio.get_running_loop().create_future())
-                self._put(route, envelope, dead_letter.record.value, Receipt(partial(_resolve, outcomes[-1])))
-        if not outcomes and exchange and own_name(exchange) not in self._context.cluster.image.exchanges:
+                self._put(vhost, route, envelope, dead_letter.record.value, Receipt(partial(_resolve, outcomes[-1])))
+        if not outcomes and exchange and exchange_key not in self._context.cluster.image.exchanges:
             raise UnknownExchange(f"dead-letter exchange {exchange!r} does not exist")
         return [await outcome for outcome in outcomes] + [False] * (len(dead_letters) - len(outcomes))
 

@@ -7,17 +7,14 @@ and without arguments.
 
 from __future__ import annotations
 
-import hashlib
 import json
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, field
 from functools import lru_cache
 from typing import Any
 
-from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata import features
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
@@ -25,7 +22,7 @@ from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
 from raftmq.protocols.amqp.fields import Table
-from raftmq.settings import TOPIC_SETTINGS, QueueSettings
+from raftmq.settings import QueueSettings
 
 GROUP = "amqp"
 """The queue group through which AMQP clients consume a topic."""
@@ -44,24 +41,12 @@ BUILT_IN = {
 DELAYED = "x-delayed-message"
 CONSUMER_TIMEOUT = "x-consumer-timeout"
 _KINDS = {kind.name.lower(): kind for kind in ExchangeKind}
-_NAME_MAX = 249
 _DEPTH_MAX = 2**62
-_FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 
 
-@lru_cache(4_096)
 def own_name(name: str) -> str:
-    """Escape an AMQP name, which may contain any character, into a valid raftmq topic or exchange name.
-
-    For example, ``w1@host`` becomes ``w1_x40_host``. Valid raftmq names are unchanged, so both spellings mean the same
-    resource.
-    """
-    own = _FOREIGN.sub(lambda found: f"_x{ord(found[0]):x}_", name)
-    if is_own(own):
-        own = f"_x5f_{own[1:]}"
-    if len(own) <= _NAME_MAX:
-        return own
-    return f"{own[: _NAME_MAX - 33]}-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
+    """Return the broker's name for a queue or an exchange in the virtual host "/"."""
+    return DEFAULT_VHOST.broker_name(name)
 
 
 @frozen
@@ -137,7 +122,7 @@ def from_label(label: str) -> Declaration | None:
 
 
 def exchange_of(record: ExchangeRecord) -> Declaration:
-    return from_label(record.label) or Declaration(record.name, type=record.kind.name.lower())
+    return from_label(record.label) or Declaration(local_name(record.name), type=record.kind.name.lower())
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
@@ -193,9 +178,11 @@ def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
     return {name: value for name, value in sorted(arguments.items()) if name in rules}
 
 
-def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table) -> Declaration:
+def declared_queue(
+    name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table, vhost: VirtualHost = DEFAULT_VHOST
+) -> Declaration:
     """Validate the fields of ``queue.declare``, and raise AmqpError if they are invalid."""
-    queue = resource_name("queue", name)
+    queue = resource_name("queue", name, vhost)
     given = _checked(arguments, _OF_QUEUES, queue)
     declared = Declaration(name, durable, exclusive, auto_delete, arguments=given)
     if "x-dead-letter-routing-key" in given and "x-dead-letter-exchange" not in given:
@@ -210,26 +197,33 @@ def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool,
 
 
 def declared_exchange(
-    name: str, kind: str, durable: bool, auto_delete: bool, internal: bool, arguments: Table
+    name: str,
+    kind: str,
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+    arguments: Table,
+    vhost: VirtualHost = DEFAULT_VHOST,
 ) -> Declaration:
     """Validate the fields of ``exchange.declare``, and raise AmqpError if they are invalid."""
     if kind not in _KINDS and kind != DELAYED:
         raise precondition_failed(f"unknown exchange type '{kind}'")
     if name.startswith("__"):
         raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
-    given = _checked(arguments, _OF_EXCHANGES, resource_name("exchange", name))
+    exchange = resource_name("exchange", name, vhost)
+    given = _checked(arguments, _OF_EXCHANGES, exchange)
     if kind == DELAYED and "x-delayed-type" not in given:
-        raise precondition_failed(f"invalid arg 'x-delayed-type' for {resource_name('exchange', name)}: it is required")
+        raise precondition_failed(f"invalid arg 'x-delayed-type' for {exchange}: it is required")
     return Declaration(name, durable, False, auto_delete, internal, kind, given)
 
 
-def consumer_priority(arguments: Table, queue: str) -> int:
+def consumer_priority(arguments: Table, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> int:
     """Return the ``x-priority`` of a consumer. Raise AmqpError if the arguments are invalid."""
-    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue)}")
+    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue, vhost)}")
     return int(given.get("x-priority", 0))
 
 
-def expect_same(present: Declaration, wanted: Declaration) -> None:
+def expect_same(present: Declaration, wanted: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> None:
     """Raise AmqpError if a redeclaration is not equivalent to the existing one.
 
     The queue type is not compared: it makes no difference here, so programs that disagree about it can share a queue.
@@ -243,7 +237,7 @@ def expect_same(present: Declaration, wanted: Declaration) -> None:
     pairs += [(name, wanted.arguments.get(name), present.arguments.get(name)) for name in names]
     for name, new, old in pairs:
         if new != old:
-            of = resource_name("exchange" if wanted.type else "queue", wanted.name)
+            of = resource_name("exchange" if wanted.type else "queue", wanted.name, vhost)
             raise precondition_failed(
                 f"inequivalent arg '{name}' for {of}: received {_shown(new)} but current is {_shown(old)}"
             )
@@ -253,14 +247,7 @@ def _shown(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
-def batch_bytes(cluster_version: int) -> int:
-    """Return the `max_batch_bytes` of a new durable queue, which is the most that the cluster allows."""
-    if features.NEW_CLUSTER < cluster_version < features.LARGE_BATCHES:
-        return features.SMALL_BATCH_BYTES
-    return TOPIC_SETTINGS["max_batch_bytes"].high
-
-
-def group_settings(declared: Declaration) -> QueueSettings:
+def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> QueueSettings:
     """Return the queue group settings that make a topic behave like the declared queue.
 
     A message that exceeds the delivery limit is parked even without a dead-letter exchange. RabbitMQ would drop it,
@@ -289,7 +276,7 @@ def group_settings(declared: Declaration) -> QueueSettings:
         depth_counts_leased=False,
         depth_values_only=bool(given.get("x-max-length-bytes")),
         single_active_worker=given.get("x-single-active-consumer", False),
-        dead_letter_exchange="" if exchange is None else own_name(exchange or DEFAULT_EXCHANGE),
+        dead_letter_exchange="" if exchange is None else vhost.broker_name(exchange or DEFAULT_EXCHANGE),
         dead_letter_routing_key=given.get("x-dead-letter-routing-key", ""),
         dead_letter_remove=exchange is not None,
     )

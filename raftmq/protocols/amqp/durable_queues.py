@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
+from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
@@ -55,7 +56,7 @@ rejections and their dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
-    return from_label(topic.settings.amqp_settings) or Declaration(topic.name)
+    return from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name))
 
 
 class Topic(Outbox[_Item]):

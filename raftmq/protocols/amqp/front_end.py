@@ -1,4 +1,4 @@
-"""The AMQP front end: the virtual host of one node, and the connections to it."""
+"""The AMQP front end: the queues and routing of one node, and the connections to it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 from raftmq.protocols.amqp.connection import Connection
 from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.errors import AmqpError, Code
-from raftmq.protocols.amqp.vhost import VirtualHost
+from raftmq.protocols.amqp.node import AmqpNode
 from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
 
 REJECTED_MAX = 16
@@ -23,10 +23,10 @@ class AmqpFrontEnd(FrontEnd):
         spare = min(REJECTED_MAX, connections_max // 8)
         self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", connections_max - spare)
         self._rejected: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", spare)
-        self.vhost = VirtualHost(context, on_acl_change=self._reauthorize)
+        self.node = AmqpNode(context, on_access_change=self._reauthorize)
 
     def accept(self) -> asyncio.BaseProtocol:
-        return Connection(self.vhost, self.connections, self._rejected)
+        return Connection(self.node, self.connections, self._rejected)
 
     def _reauthorize(self) -> None:
         for connection in self.connections:
@@ -43,4 +43,4 @@ class AmqpFrontEnd(FrontEnd):
             async with asyncio.timeout(grace_s):
                 if endings := {connection.ending for connection in connections if connection.ending is not None}:
                     await asyncio.wait(endings)
-                await self.vhost.queues.delete(*self.vhost.queues.in_memory.values())
+                await self.node.queues.delete(*self.node.queues.in_memory.values())

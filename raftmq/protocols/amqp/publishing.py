@@ -14,7 +14,6 @@ from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
 from raftmq.protocols.amqp import methods, permissions, x_death
 from raftmq.protocols.amqp.base_classes import BaseChannel
 from raftmq.protocols.amqp.context import PAUSE_S, Progress
-from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.protocols.amqp.errors import AmqpError, Code, malformed, precondition_failed, resource_name, to_amqp_error
 from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Receipt
@@ -36,8 +35,9 @@ class ChannelPublisher:
     def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
         self._connection = channel.connection
-        self._vhost = channel.connection.vhost
-        self._context = self._vhost.context
+        self._node = channel.connection.node
+        self._vhost = channel.connection.session.vhost
+        self._context = self._node.context
         self.confirms = False
         self.held: list[tuple[Route, Envelope, bytes, bool, int]] | None = None
         """Routed messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
@@ -155,16 +155,16 @@ class ChannelPublisher:
     def _authorize(self) -> None:
         envelope, session = self._envelope, self._connection.session
         if exchange := envelope.exchange:
-            session.require(permissions.to_publish(own_name(exchange)))
+            session.require(permissions.to_publish(self._vhost.broker_name(exchange)))
         else:
-            required = [permissions.to_write(own_name(key)) for key in (envelope.key, *self._keys)]
+            required = [permissions.to_write(self._vhost.broker_name(key)) for key in (envelope.key, *self._keys)]
             session.require(*required)
             if not envelope.key or session.is_secret_name(required[0].queue):  # a reply needs no ACL of its own
                 session.require_any_permission()
         self._allowed_in = self._context.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:
-        route = self._vhost.routes.at_once(envelope, keys)
+        route = self._node.routes.at_once(self._vhost, envelope, keys)
         if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
             return self._publish_later(envelope, keys, body, is_mandatory, size)
         self._routed(route, envelope, body, is_mandatory, size)
@@ -173,10 +173,10 @@ class ChannelPublisher:
     async def _publish_later(
         self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int
     ) -> None:
-        routes = self._vhost.routes
+        routes = self._node.routes
         try:
             await self._connection.session.throttle_publish(envelope.size + len(body))
-            route = routes.at_once(envelope, keys) or await routes.surely(envelope, keys)
+            route = routes.at_once(self._vhost, envelope, keys) or await routes.surely(self._vhost, envelope, keys)
             if self.held is None:
                 await self._wait_for_room(route)
         except BaseException:
@@ -196,7 +196,8 @@ class ChannelPublisher:
         if route.is_internal:
             self._connection.reserve(-size)
             raise AmqpError(
-                Code.ACCESS_REFUSED, f"cannot publish to internal {resource_name('exchange', envelope.exchange)}"
+                Code.ACCESS_REFUSED,
+                f"cannot publish to internal {resource_name('exchange', envelope.exchange, self._vhost)}",
             )
         if route.rejection:
             self._connection.reserve(-size)
@@ -269,7 +270,7 @@ class ChannelPublisher:
             await self._wait_for_room(held[-1][0])
             if held:  # The channel may have closed meanwhile.
                 route, envelope, body, is_mandatory, size = held.pop()
-                self._put(self._vhost.routes.renewed(route), envelope, body, is_mandatory, size)
+                self._put(self._node.routes.renewed(route), envelope, body, is_mandatory, size)
         await self.flush()
         if self._failures > failures:
             raise precondition_failed("partial tx completion")

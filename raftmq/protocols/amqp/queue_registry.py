@@ -23,6 +23,8 @@ from weakref import WeakValueDictionary
 import structlog
 
 from raftmq.common.ids import NodeId
+from raftmq.common.virtual_hosts import local_name, prefix_of
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
@@ -52,7 +54,7 @@ CATCH_UP_MS = 1_000
 
 def is_generated(name: str) -> bool:
     """Return whether the server generated this name. Such names cannot be guessed."""
-    return _GENERATED_NAME.fullmatch(name) is not None
+    return _GENERATED_NAME.fullmatch(local_name(name)) is not None
 
 
 def redacted(name: str) -> str:
@@ -61,13 +63,22 @@ def redacted(name: str) -> str:
 
 
 class Queues:
-    """The registry of the durable and transient queues that this node knows, keyed by their escaped raftmq names."""
+    """The registry of the durable and transient queues that this node knows, keyed by their broker names.
 
-    route_dead_letter: DeadLetterHandler
-    unbound: Callable[[Iterable[str]], Awaitable[None]]
-    """This is called with exchanges that have lost a binding. `VirtualHost` sets both callbacks."""
+    `on_unbound` is called with the exchanges that have lost a binding.
+    """
 
-    def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip) -> None:
+    def __init__(
+        self,
+        context: AmqpContext,
+        directory: Directory,
+        gossip: DirectoryGossip,
+        *,
+        route_dead_letter: DeadLetterHandler,
+        on_unbound: Callable[[Iterable[str]], Awaitable[None]],
+    ) -> None:
+        self.route_dead_letter = route_dead_letter
+        self._on_unbound = on_unbound
         self._context = context
         self._directory = directory
         self._gossip = gossip
@@ -77,7 +88,6 @@ class Queues:
         self._nodes: dict[NodeId, RemoteNode] = {}
         self._leased: WeakValueDictionary[str, LeasedQueue] = WeakValueDictionary()
         """An entry lives as long as a consumer, a message or a task refers to it."""
-        directory.on_others, gossip.on_all = self._changed_elsewhere, self._end_older_twins
 
     # -- finding -----------------------------------------------------------------------------------------------------
 
@@ -103,10 +113,10 @@ class Queues:
         """Locate a queue on another node. A reply queue may be needed before its node has announced it."""
         if (home := self._directory.home(key)) is not None:
             return home
-        generated = _GENERATED_NAME.fullmatch(key)
+        generated = _GENERATED_NAME.fullmatch(local_name(key))
         if generated is None or not self._directory.knows(node := NodeId(int(generated[1]))):
             return None
-        return Home(node, 0, Declaration(key, durable=False, exclusive=True))
+        return Home(node, 0, Declaration(local_name(key), durable=False, exclusive=True))
 
     def known(self, key: str) -> Queue | None:
         """Look up a queue in this node's local state, without contacting other nodes."""
@@ -174,6 +184,7 @@ class Queues:
                 key,
                 queue_pb2.TemporaryQueue(
                     name=redacted(declared.name),
+                    vhost=virtual_hosts.of(self._context.cluster.image, key).name,
                     node_id=self._directory.me,
                     exclusive=declared.exclusive,
                     auto_delete=declared.auto_delete,
@@ -191,7 +202,7 @@ class Queues:
         self._require_capacity(len(self.in_memory) < QUEUES_MAX)
         queue = self.in_memory[key] = MemoryQueue(self._context, key, declared, self, self.route_dead_letter)
         queue.owner = owner
-        if key.startswith(REPLIES):
+        if local_name(key).startswith(REPLIES):
             self._directory.routes_version += 1
             queue.claimed.set()
         else:
@@ -244,7 +255,7 @@ class Queues:
 
     async def _announce_unbound(self, bindings: Iterable[str]) -> None:
         await self._gossip.sync()
-        await self.unbound(set(map(exchange_in, bindings)))
+        await self._on_unbound(set(map(exchange_in, bindings)))
 
     def _remove(self, queue: MemoryQueue) -> Iterable[str]:
         """Remove a queue, and return its bindings."""
@@ -284,7 +295,8 @@ class Queues:
         if not self._has_consumers(queue.key):
             self.delete_now(queue)
 
-    def _changed_elsewhere(self, key: str) -> None:
+    def changed_elsewhere(self, key: str) -> None:
+        """Handle a change that another node has announced for a queue."""
         if (queue := self.in_memory.get(key)) is not None:
             self._check_consumers(queue)
         self._end_if_replaced(key)
@@ -295,7 +307,8 @@ class Queues:
             if source is None or isinstance(source, MemoryQueue) or source.identity != queue.source.identity:
                 queue.end()
 
-    def _end_older_twins(self) -> None:
+    def resolve_conflicts(self) -> None:
+        """Delete each transient queue for which another node has a newer queue of the same name."""
         for queue in list(self.in_memory.values()):
             home = self._directory.home(queue.key)
             if (
@@ -310,9 +323,13 @@ class Queues:
         self.delete_now(queue)
 
     def follow_metadata(self) -> None:
-        """Drop the queues and bindings that a change of topics or exchanges has made obsolete."""
+        """Drop the queues and bindings that a change of the metadata has made obsolete."""
         before, image = self._image, self._context.cluster.image
         self._image = image
+        if image.virtual_hosts is not before.virtual_hosts:
+            prefixes = {"", *image.virtual_hosts}
+            for key in [key for key in self.in_memory if prefix_of(key) not in prefixes]:
+                self.delete_now(self.in_memory[key])
         if image.topics is before.topics and image.exchanges is before.exchanges:
             return
         for key, topic in list(self._topics.items()):

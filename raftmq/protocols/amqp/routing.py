@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from raftmq.common.frozen import frozen
+from raftmq.common.virtual_hosts import VirtualHost, sibling_name
 from raftmq.core.exchanges.router import Router, Step
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
 from raftmq.errors import QueueFull
 from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
-from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, own_name, printable
+from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, printable
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import not_found
 from raftmq.protocols.amqp.queue import Message, Receipt, Target
@@ -37,7 +38,7 @@ class Route:
     rejection: str = ""
     """The reason why the router rejects the message, if it does."""
     keys: tuple[str, ...] = ()
-    """The ``own_name`` of each target."""
+    """The broker name of each target."""
 
     def delay_ms(self, envelope: Envelope) -> int:
         """Return the delay that the header ``x-delay`` asks for. It may be any kind of number, or one as text."""
@@ -51,7 +52,8 @@ class Route:
 class DeadLettersOverflow:
     """Wraps a queue with the overflow policy ``reject-publish-dlx``, and dead-letters the messages that it rejects."""
 
-    def __init__(self, target: Target, route_dead_letter: DeadLetterHandler) -> None:
+    def __init__(self, key: str, target: Target, route_dead_letter: DeadLetterHandler) -> None:
+        self._key = key
         self.declared = target.declared
         self._target = target
         self._route_dead_letter = route_dead_letter
@@ -60,7 +62,7 @@ class DeadLettersOverflow:
         def ended(own: Receipt) -> None:
             is_full = isinstance(own.error, QueueFull)
             if is_full:
-                self._route_dead_letter(self.declared, Message(envelope, body), "maxlen")
+                self._route_dead_letter(self._key, self.declared, Message(envelope, body), "maxlen")
             receipt.done(None if is_full and not nacks else own.error)
 
         receipt.left += 1
@@ -89,7 +91,8 @@ class _Router(Router):
         in_memory = [binding for key in keys for binding in self._directory.fitting(exchange, key, headers)]
         if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             return Step(name, fitting)
-        alternate = exchange.alternate or own_name(exchange_of(exchange).arguments.get("alternate-exchange", ""))
+        declared = exchange_of(exchange).arguments.get("alternate-exchange", "")
+        alternate = exchange.alternate or sibling_name(name, declared)
         return Step(name, (), alternate if alternate in self.exchanges else "")
 
 
@@ -101,7 +104,8 @@ class Routes:
         self._directory = directory
         self._queues = queues
         self._router = _Router({}, None, directory)
-        self._known: dict[bytes, Route] = {}
+        self._known: dict[tuple[str, bytes], Route] = {}
+        """The cached routes, keyed by the prefix of the virtual host and by the exchange and routing key."""
         self._known_by: tuple[int, int] | None = None
         self._fresh_until_s = 0.0
 
@@ -112,7 +116,7 @@ class Routes:
             self._router = _Router(exchanges, self._router, self._directory)
         return self._router
 
-    def at_once(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
+    def at_once(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
         """Return the route without waiting, or None if it finds no queue and this node's metadata may be stale.
 
         `keys` are additional routing keys.
@@ -120,13 +124,13 @@ class Routes:
         known_by = (self._context.cluster.image.version, self._directory.routes_version)
         if known_by != self._known_by or len(self._known) >= REMEMBERED_MAX:
             self._known, self._known_by = {}, known_by
-        route = None if keys else self._known.get(envelope.route)
-        route = route or self._route(envelope, keys)
+        route = None if keys else self._known.get((vhost.prefix, envelope.route))
+        route = route or self._route(vhost, envelope, keys)
         if route is not None and (route.targets or asyncio.get_running_loop().time() < self._fresh_until_s):
             return route
         return None
 
-    async def surely(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
+    async def surely(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
         """Return the route after catching up with the controller. Raise AmqpError if the exchange does not exist.
 
         A node that is cut off from the controller waits, because a message wrongly found unroutable would be confirmed
@@ -134,31 +138,31 @@ class Routes:
         """
         cluster = self._context.cluster
         while not await cluster.catch_up(CATCH_UP_MS):
-            if (route := self.at_once(envelope, keys)) is not None:
+            if (route := self.at_once(vhost, envelope, keys)) is not None:
                 return route
             await asyncio.sleep(PAUSE_S)
         self._fresh_until_s = asyncio.get_running_loop().time() + FRESH_S
-        if (route := self.at_once(envelope, keys)) is None:
-            raise not_found("exchange", envelope.exchange)
+        if (route := self.at_once(vhost, envelope, keys)) is None:
+            raise not_found("exchange", envelope.exchange, vhost)
         return route
 
     def renewed(self, route: Route) -> Route:
         """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
         return self._to(route.keys, may_delay=route.may_delay)
 
-    def _route(self, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
-        name, keys = own_name(envelope.exchange), (envelope.key, *further_keys)
+    def _route(self, vhost: VirtualHost, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
+        name, keys = vhost.broker_name(envelope.exchange), (envelope.key, *further_keys)
         exchanges = self._context.cluster.image.exchanges
         if not name:
-            route, by_headers = self._to([own_name(key) for key in keys]), False
+            route, by_headers = self._to([vhost.broker_name(key) for key in keys]), False
         elif name in exchanges:
             route, by_headers = self._through(exchanges, name, keys, envelope)
-        elif name in BUILT_IN:  # it is created with its first binding
+        elif envelope.exchange in BUILT_IN:  # it is created with its first binding
             route, by_headers = Route(()), False
         else:
             return None
         if not by_headers and not further_keys:
-            self._known[envelope.route] = route
+            self._known[vhost.prefix, envelope.route] = route
         return route
 
     def _through(
@@ -176,12 +180,12 @@ class Routes:
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
         queues = {key: queue for key in keys if (queue := self._queues.target(key)) is not None}
-        targets = tuple(map(self.with_overflow_policy, queues.values()))
+        targets = tuple(self.with_overflow_policy(key, queue) for key, queue in queues.items())
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
         return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues))
 
-    def with_overflow_policy(self, queue: Target) -> Target:
+    def with_overflow_policy(self, key: str, queue: Target) -> Target:
         """Return the target to which messages for `queue` are published."""
         if queue.declared.dead_letters_overflow:
-            return DeadLettersOverflow(queue, self._queues.route_dead_letter)
+            return DeadLettersOverflow(key, queue, self._queues.route_dead_letter)
         return queue

@@ -11,11 +11,14 @@ from collections.abc import Sequence
 
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
+from raftmq.core.metadata import virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker import rpc
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue_registry import is_generated
 from raftmq.protocols.context import ClientContext
@@ -26,7 +29,12 @@ CATCH_UP_MS = 500
 METHOD_S = 60.0
 """The time for one AMQP method, retries included. It is long because the only way to report a failure is to close the
 connection."""
-_USES = ((Resource.TOPIC, Operation.READ), (Resource.TOPIC, Operation.WRITE), (Resource.EXCHANGE, Operation.WRITE))
+_USES = (
+    (Resource.TOPIC, Operation.READ),
+    (Resource.BINDING, Operation.READ),
+    (Resource.TOPIC, Operation.WRITE),
+    (Resource.EXCHANGE, Operation.WRITE),
+)
 
 
 class Session(ClientContext):
@@ -40,6 +48,8 @@ class Session(ClientContext):
         self._password_version: int | None = None
         self.login = ""
         """The user name that the client gave, or the one in its certificate."""
+        self.vhost = DEFAULT_VHOST
+        """The virtual host in which the client's names are resolved."""
 
     # -- authentication ----------------------------------------------------------------------------------------------
 
@@ -84,6 +94,24 @@ class Session(ClientContext):
 
     # -- authorization -----------------------------------------------------------------------------------------------
 
+    async def open_vhost(self, name: str) -> None:
+        """Select the connection's virtual host. Raise AmqpError if it is missing or the user has no access to it.
+
+        Both cases have the same error, so that users cannot discover the names of other virtual hosts.
+        """
+        self.vhost = VirtualHost(name)
+        if not self.has_vhost_access:  # It may just have been created through another node.
+            await self._context.cluster.catch_up(CATCH_UP_MS)
+        if not self.has_vhost_access:
+            raise AmqpError(Code.NOT_ALLOWED, f"vhost {name} not found, or user '{self.login}' has no access to it")
+
+    @property
+    def has_vhost_access(self) -> bool:
+        """Whether the connection's virtual host exists, and the user may use it."""
+        authorizer = self.calls.authorizer
+        exists = virtual_hosts.find(self._context.cluster.image, self.vhost.name) is not None
+        return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
+
     def is_secret_name(self, queue: str) -> bool:
         """Return whether any client that knows this queue's name may use the queue without an ACL.
 
@@ -99,9 +127,14 @@ class Session(ClientContext):
                 self.authorize(permission.method, permission.request)
 
     def require_any_permission(self) -> None:
-        """Raise PermissionDenied if the user has no read or write permission. Such a user must not use up memory."""
+        """Raise PermissionDenied if the user has no read or write permission in the virtual host.
+
+        Such a user must not use up memory.
+        """
         authorizer = self.calls.authorizer
-        if authorizer is not None and not any(authorizer.permissions.may_with_any(self.caller, *use) for use in _USES):
+        if authorizer is not None and not any(
+            authorizer.permissions.may_with_any(self.caller, *use, self.vhost) for use in _USES
+        ):
             raise PermissionDenied(f"{self.caller} has no read or write permission on any resource")
 
     def sees(self, resource: Resource, name: str) -> bool:

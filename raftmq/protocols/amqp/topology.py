@@ -14,9 +14,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftmq.common.auth.rules import Resource
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import shared_queues
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.features import supported
+from raftmq.core.metadata.features import batch_bytes_max, supported
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -41,7 +42,6 @@ from raftmq.protocols.amqp.declarations import (
     Declaration,
     exchange_of,
     from_label,
-    own_name,
 )
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
@@ -91,11 +91,13 @@ class Topology:
 
         If `permission` is the permission to consume a topic, a missing queue group is created.
         """
-        queue = self._queues.in_memory.get(own_name(name))
+        queue = self._queues.in_memory.get(session.vhost.broker_name(name))
         if permission is not None and (queue is None or queue.owner is not session):
             session.require(permission)
-        if (found := await self._queues.find(own_name(name))) is None or self._deleted_topic(found.key):
-            raise not_found("queue", name)
+        if (found := await self._queues.find(session.vhost.broker_name(name))) is None or self._deleted_topic(
+            found.key
+        ):
+            raise not_found("queue", name, session.vhost)
         if permission is not None and found.owner is not session:
             session.require(permission)  # the name may have turned out to be that of a topic
         _require_unlocked(found, session)
@@ -115,7 +117,7 @@ class Topology:
         is_named = bool(wanted.name)
         if not is_named:
             wanted = replace(wanted, name=self._queues.generate_name(GENERATED))
-        key = own_name(wanted.name)
+        key = session.vhost.broker_name(wanted.name)
         while True:
             queue = await self._queues.find(key, is_expected=False) if session.sees(Resource.TOPIC, key) else None
             if queue is not None and (topic := self._deleted_topic(key)) is not None:
@@ -123,7 +125,7 @@ class Topology:
                 continue
             if queue is not None:
                 _require_unlocked(queue, session, wanted)
-                declarations.expect_same(queue.declared, wanted)
+                declarations.expect_same(queue.declared, wanted, session.vhost)
                 await self._keep_messages(session, key)
                 return queue
             if is_named and wanted.name.startswith(_RESERVED):
@@ -167,7 +169,7 @@ class Topology:
 
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
         is_own = shared_queues.was_created_by(topic, GROUP)
-        wanted = declarations.group_settings(declared) if is_own else QueueSettings()
+        wanted = declarations.group_settings(declared, session.vhost) if is_own else QueueSettings()
         image = self._cluster.image
         settings = shared_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
@@ -180,11 +182,13 @@ class Topology:
         each partition knows where the new group starts, and an interrupted declaration is simply repeated.
         """
         is_own = shared_queues.was_created_by(topic, GROUP)
-        declarations.expect_same(Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted)
+        declarations.expect_same(
+            Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted, session.vhost
+        )
         await session.require_audited(*_declare_permissions(topic.name, wanted))
         if "x-expires" in wanted.arguments and shared_queues.other_groups(self._cluster.image, topic, GROUP):
             raise precondition_failed(
-                f"invalid arg 'x-expires' for {resource_name('queue', wanted.name)}: other protocols use this queue"
+                f"invalid arg 'x-expires' for {resource_name('queue', wanted.name, session.vhost)}: other protocols use this queue"
             )
         elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
@@ -201,7 +205,7 @@ class Topology:
 
     async def purge_queue(self, session: Session, name: str) -> int:
         """Remove the messages that are ready for AMQP consumers, and return their number."""
-        queue = await self.queue(session, name, permissions.to_delete(own_name(name)))
+        queue = await self.queue(session, name, permissions.to_delete(session.vhost.broker_name(name)))
         if queue.key not in self._cluster.image.topics:
             return await queue.purge()
         permission = permissions.to_purge(queue.key)
@@ -209,7 +213,7 @@ class Topology:
         topic = self._topic_without_group(queue.key)
         if topic is not None and shared_queues.other_groups(self._cluster.image, topic, GROUP):
             raise precondition_failed(
-                f"cannot purge {resource_name('queue', name)}: only clients of other protocols consume it"
+                f"cannot purge {resource_name('queue', name, session.vhost)}: only clients of other protocols consume it"
             )
         await self._join(session, queue.key)
         return await session.audited(permission.method, permission.request, queue.purge())
@@ -219,7 +223,7 @@ class Topology:
 
         The conditions and the count concern only AMQP consumers, because the controller keeps what others need.
         """
-        key = own_name(name)
+        key = session.vhost.broker_name(name)
         own = self._queues.in_memory.get(key)
         if own is None or own.owner is not session:
             await session.require_audited(permissions.to_delete(key))
@@ -232,9 +236,9 @@ class Topology:
         with suppress(NotFound):
             left = await queue.count()
             if if_unused and self._queues.consumers(key):
-                raise precondition_failed(f"{resource_name('queue', name)} in use")
+                raise precondition_failed(f"{resource_name('queue', name, session.vhost)} in use")
             if if_empty and left:
-                raise precondition_failed(f"{resource_name('queue', name)} not empty")
+                raise precondition_failed(f"{resource_name('queue', name, session.vhost)} not empty")
             await self._delete(session, queue)
         return left
 
@@ -252,61 +256,63 @@ class Topology:
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    async def _exchange(self, name: str) -> ExchangeRecord | None:
-        key = own_name(name)
+    async def _exchange(self, key: str) -> ExchangeRecord | None:
         if key not in self._cluster.image.exchanges:
             await self._cluster.catch_up(CATCH_UP_MS)
         return self._cluster.image.exchanges.get(key)
 
-    async def _present(self, name: str) -> ExchangeRecord:
+    async def _present(self, vhost: VirtualHost, name: str) -> ExchangeRecord:
         """Return an existing exchange. RabbitMQ's built-in exchanges are created on first use."""
         _require_named(name)
-        exchange = await self._exchange(name)
+        key = vhost.broker_name(name)
+        exchange = await self._exchange(key)
         if exchange is None and name in BUILT_IN:
-            await self._implicit.call(rpc.DECLARE_EXCHANGE, _request(Declaration(name, type=BUILT_IN[name])))
+            await self._implicit.call(rpc.DECLARE_EXCHANGE, _request(key, Declaration(name, type=BUILT_IN[name])))
             await self._known_everywhere()
-            exchange = await self._exchange(name)
+            exchange = await self._exchange(key)
         if exchange is None:
-            raise not_found("exchange", name)
+            raise not_found("exchange", name, vhost)
         return exchange
 
     async def require_exchange(self, session: Session, name: str) -> None:
-        session.authorize(rpc.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=own_name(name)))
+        session.authorize(rpc.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=session.vhost.broker_name(name)))
         if name not in BUILT_IN:
-            await self._present(name)
+            await self._present(session.vhost, name)
 
     async def declare_exchange(self, session: Session, wanted: Declaration) -> None:
         _require_named(wanted.name)
-        key, exchanges = own_name(wanted.name), self._cluster.image.exchanges
+        key, exchanges = session.vhost.broker_name(wanted.name), self._cluster.image.exchanges
         if wanted.name in BUILT_IN:
-            declarations.expect_same(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted)
+            declarations.expect_same(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted, session.vhost)
             return
         if key not in exchanges or not session.sees(Resource.EXCHANGE, key):
             if wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{wanted.name}' contains reserved prefix 'amq.*'")
-            request = _request(wanted)
-            alternate = own_name(wanted.arguments.get("alternate-exchange", ""))
+            request = _request(key, wanted)
+            alternate = session.vhost.broker_name(wanted.arguments.get("alternate-exchange", ""))
             await session.require_audited(Permission(rpc.DECLARE_EXCHANGE, request), permissions.to_publish(alternate))
             request.alternate_exchange = alternate if alternate in exchanges and alternate != key else ""
             with suppress(AlreadyExists):
                 await session.change(rpc.DECLARE_EXCHANGE, request)
             await self._known_everywhere()
-        present = await self._present(wanted.name)
+        present = await self._present(session.vhost, wanted.name)
         known = exchange_of(present)
         if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
             known = replace(wanted, type=known.type)
-        declarations.expect_same(known, wanted)
+        declarations.expect_same(known, wanted, session.vhost)
 
     async def delete_exchange(self, session: Session, name: str, *, if_unused: bool) -> None:
         _require_named(name)
         if name.startswith(_RESERVED):
-            raise AmqpError(Code.ACCESS_REFUSED, f"deletion of system {resource_name('exchange', name)} not allowed")
-        request = exchanges_pb2.DeleteExchangeRequest(name=own_name(name))
+            raise AmqpError(
+                Code.ACCESS_REFUSED, f"deletion of system {resource_name('exchange', name, session.vhost)} not allowed"
+            )
+        request = exchanges_pb2.DeleteExchangeRequest(name=session.vhost.broker_name(name))
         await session.require_audited(Permission(rpc.DELETE_EXCHANGE, request))
-        if (exchange := await self._exchange(name)) is None:
+        if (exchange := await self._exchange(request.name)) is None:
             return
         if if_unused and self._has_bindings(exchange):
-            raise precondition_failed(f"{resource_name('exchange', name)} in use")
+            raise precondition_failed(f"{resource_name('exchange', name, session.vhost)} in use")
         request.force = ("", exchange.name) in self._cluster.image.ways
         sources = self._sources(exchange=exchange.name)
         with suppress(UnknownExchange):
@@ -350,10 +356,10 @@ class Topology:
         _require_named(request.source)
         if not to_queue:
             _require_named(request.name)
-        key = own_name(request.name)
+        key = session.vhost.broker_name(request.name)
         method: Rpc[Any, Any] = rpc.BIND if is_bound else rpc.UNBIND
         change = (exchanges_pb2.BindRequest if is_bound else exchanges_pb2.UnbindRequest)(
-            exchange=own_name(request.source), brief=True
+            exchange=session.vhost.broker_name(request.source), brief=True
         )
         own = self._queues.in_memory.get(key)
         if not to_queue:
@@ -363,9 +369,9 @@ class Topology:
         await session.require_audited(Permission(method, change))
         try:
             queue = await self.queue(session, request.name, None) if to_queue else None
-            source = await self._present(request.source)
+            source = await self._present(session.vhost, request.source)
             if queue is None:
-                await self._present(request.name)
+                await self._present(session.vhost, request.name)
         except AmqpError as error:
             if is_bound or error.code is not Code.NOT_FOUND:
                 raise
@@ -387,11 +393,10 @@ class Topology:
 
 def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
     """Return the request that creates a durable queue as the topic `key`."""
-    batch_bytes = declarations.batch_bytes(cluster_version)
     request = admin_pb2.CreateTopicRequest(
-        name=key, partitions=1, max_batch_bytes=batch_bytes, amqp_settings=wanted.label
+        name=key, partitions=1, max_batch_bytes=batch_bytes_max(cluster_version), amqp_settings=wanted.label
     )
-    settings = supported(declarations.group_settings(wanted), cluster_version)
+    settings = supported(declarations.group_settings(wanted, VirtualHost.containing(key)), cluster_version)
     request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
     if life_ms := wanted.arguments.get("x-expires"):
         request.unused.FromMilliseconds(life_ms)
@@ -409,22 +414,23 @@ def _remote(queue: Queue) -> RemoteQueue | None:
     return queue.source if isinstance(queue, LeasedQueue) and isinstance(queue.source, RemoteQueue) else None
 
 
-def _request(declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
+def _request(key: str, declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
     kind = exchanges_pb2.ExchangeKind.ValueType(declared.kind)
-    return exchanges_pb2.DeclareExchangeRequest(
-        name=own_name(declared.name), kind=kind, label=declared.label, brief=True
-    )
+    return exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, label=declared.label, brief=True)
 
 
 def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
     """Return the permissions needed to declare a queue. As with gRPC, an expiring durable one also needs `delete`."""
-    required = [permissions.to_create(key, is_durable=declared.is_durable), *_dead_letter_permissions(declared)]
+    required = [
+        permissions.to_create(key, is_durable=declared.is_durable),
+        *_dead_letter_permissions(VirtualHost.containing(key), declared),
+    ]
     if declared.is_durable and "x-expires" in declared.arguments:
         required.append(permissions.to_delete(key))
     return required
 
 
-def _dead_letter_permissions(declared: Declaration) -> list[Permission]:
+def _dead_letter_permissions(vhost: VirtualHost, declared: Declaration) -> list[Permission]:
     """Return the permission to publish to the queue's dead-letter destination.
 
     Through the default exchange, dead letters can reach any queue unless their routing key is fixed.
@@ -433,8 +439,8 @@ def _dead_letter_permissions(declared: Declaration) -> list[Permission]:
     if exchange is None:
         return []
     if not exchange and key is not None:
-        return [permissions.to_write(own_name(key))]
-    return [permissions.to_publish(own_name(exchange or DEFAULT_EXCHANGE))]
+        return [permissions.to_write(vhost.broker_name(key))]
+    return [permissions.to_publish(vhost.broker_name(exchange or DEFAULT_EXCHANGE))]
 
 
 def _require_named(exchange: str) -> None:
@@ -446,6 +452,6 @@ def _require_unlocked(queue: Queue, session: Session, wanted: Declaration | None
     if queue.owner not in (None, session) or (wanted is not None and wanted.exclusive != queue.declared.exclusive):
         raise AmqpError(
             Code.RESOURCE_LOCKED,
-            f"cannot obtain exclusive access to locked {resource_name('queue', queue.declared.name)}: "
+            f"cannot obtain exclusive access to locked {resource_name('queue', queue.declared.name, session.vhost)}: "
             "it belongs to another connection, or was declared with a different exclusive flag",
         )

@@ -15,9 +15,9 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.records.headers import DEATH_VALID_IN as VALID_IN
 from raftmq.core.records.headers import LAST_DEATH_QUEUE
-from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import Envelope, route_of
 from raftmq.protocols.amqp.fields import Timestamp
 
@@ -38,13 +38,13 @@ def for_client(envelope: Envelope) -> Envelope:
     return envelope.changed(headers={VALID_IN: None}) if VALID_IN in envelope.headers else envelope
 
 
-def for_queue(dead_letter: Envelope, queue: str) -> Envelope:
+def for_queue(dead_letter: Envelope, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> Envelope:
     """Return the envelope to store for a dead letter that the broker sends to `queue`."""
-    return dead_letter.changed(headers={VALID_IN: own_name(queue)})
+    return dead_letter.changed(headers={VALID_IN: vhost.broker_name(queue)})
 
 
 def dead_letter_envelope(
-    envelope: Envelope, queue: str, reason: str, exchange: str, key: str | None
+    envelope: Envelope, queue: str, reason: str, exchange: str, key: str | None, vhost: VirtualHost = DEFAULT_VHOST
 ) -> tuple[Envelope, list[str]]:
     """Return a dead letter's envelope and its additional routing keys. If `key` is None, it keeps its routing keys."""
     copies = envelope.headers.get("CC")
@@ -59,7 +59,7 @@ def dead_letter_envelope(
     }
     if (expiration := envelope.properties.get("expiration")) is not None:
         death["original-expiration"] = expiration.decode()
-    is_trusted = envelope.headers.get(VALID_IN) in (None, own_name(queue))
+    is_trusted = envelope.headers.get(VALID_IN) in (None, vhost.broker_name(queue))
     history, others = _deaths(envelope) if is_trusted else [], []
     for before in history:
         if (before.get("queue"), before.get("reason")) != (queue, reason):

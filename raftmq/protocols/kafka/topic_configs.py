@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import Message
 
 from raftmq.common.schema import AGE_MAX_MS, Setting, Value
-from raftmq.core.metadata.features import SMALL_BATCH_BYTES
+from raftmq.core.metadata.features import batch_bytes_max
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.raft.membership import majority
 from raftmq.errors import ClusterTooOld, InvalidArgument
@@ -220,6 +220,8 @@ async def write(
     During an upgrade, drop the settings without effect that the cluster cannot store yet, and lower the batch size
     limit to what it allows.
     """
+    if request.max_batch_bytes > (allowed := batch_bytes_max(session.calls.cluster_version)):
+        request.max_batch_bytes = allowed
     idle = [[TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
     if not has_time_of_append(request.kafka_settings):
         idle.append(["kafka_settings"])
@@ -229,9 +231,6 @@ async def write(
         try:
             return await session.call(method, request, within_ms)
         except ClusterTooOld:
-            if request.max_batch_bytes > SMALL_BATCH_BYTES:
-                request.max_batch_bytes = SMALL_BATCH_BYTES
-                continue
             if not idle:
                 raise
             for field in idle.pop(0):

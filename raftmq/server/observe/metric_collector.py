@@ -88,9 +88,9 @@ def _amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
     readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in amqp.connections))
     readings.put(metrics.AMQP_CHANNELS, len(channels))
     readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.subscriber.consumers) for channel in channels))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(amqp.vhost.queues.in_memory))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, amqp.vhost.context.bytes_in_memory)
-    for event, messages in amqp.vhost.context.messages.items():
+    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(amqp.node.queues.in_memory))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, amqp.node.context.bytes_in_memory)
+    for event, messages in amqp.node.context.messages.items():
         readings.put(metrics.AMQP_MESSAGES, messages, event)
 
 

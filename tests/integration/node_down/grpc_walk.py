@@ -99,6 +99,9 @@ async def _topics(call: Caller) -> None:
     assert [result.topic.name for result in created.results] == ["of-1", "of-2", "of-3"]
     await call("Admin.ListTopics")
     await call("Admin.DescribeTopic", name="grpc", touch=True)
+    await call("Admin.CreateVirtualHost", name="staging")
+    await call("Admin.ListVirtualHosts")
+    await call("Admin.DeleteVirtualHost", name="staging")
     await call("Admin.SetQuota", quota={"client_id": "limited", "requests_per_s": 10})
     await call("Admin.ListQuotas")
     await call("Admin.DeleteQuota", client_id="limited")

@@ -31,7 +31,8 @@ LEVELS = {
     12: "Admin: CreateTopics; Queue: Purge ListTemporaryQueues; Plans: MakePlan ApplyPlan; "
     "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings",
     13: "Access: CreateAccessKey DeleteAccessKey ListAccessKeys",
-    14: "Connections: ListConnections CloseConnection; Queue: MoveBack",
+    14: "Admin: CreateVirtualHost DeleteVirtualHost ListVirtualHosts; "
+    "Connections: ListConnections CloseConnection; Queue: MoveBack",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

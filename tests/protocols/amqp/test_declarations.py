@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.core.metadata.exchanges import ExchangeKind
+from raftmq.core.metadata.features import batch_bytes_max
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.metadata.validation import check_name
 from raftmq.protocols.amqp import declarations
@@ -99,7 +100,7 @@ def test_priorities_keep_their_order(most: int) -> None:
 
 @pytest.mark.parametrize(("cluster_version", "mib"), [(1, 17), (12, 8), (13, 17)])
 def test_a_new_queue_takes_the_largest_batches_that_the_cluster_version_allows(cluster_version: int, mib: int) -> None:
-    assert declarations.batch_bytes(cluster_version) == mib * 2**20
+    assert batch_bytes_max(cluster_version) == mib * 2**20
 
 
 def test_unknown_arguments_are_ignored() -> None:

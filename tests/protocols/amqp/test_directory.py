@@ -59,10 +59,10 @@ def test_a_copy_is_always_the_original_of_some_moment_and_never_goes_back(seed: 
 
 
 def test_a_new_process_starts_over_and_a_lost_node_leaves_nothing() -> None:
-    original, copy, told = Directory(THERE), Directory(HERE), []
+    told: list[str] = []
+    original, copy = Directory(THERE), Directory(HERE, on_others=told.append)
     original.set_queue("a", Home(THERE, 5, Declaration("a")))
     original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)
-    copy.on_others = told.append
     copy.merge(THERE, 7, None, original.version, original.own.items())
     assert view(copy) != view(Directory(HERE))
     assert not copy.merge(THERE, 8, 0, 1, []), "changes of another process"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -115,6 +116,7 @@ class Old:
 
     def __init__(self, version: int) -> None:
         self._version = version
+        self.calls = SimpleNamespace(cluster_version=version)
 
     async def call(
         self, _method: rpc.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int

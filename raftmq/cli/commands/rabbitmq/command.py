@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
@@ -13,15 +13,18 @@ import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
-from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions
+from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
+from raftmq.cli.commands.rabbitmq.access_import import import_access
+from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.cli.commands.rabbitmq.importing import KINDS, ImportResult, carry_out
 from raftmq.cli.commands.rabbitmq.message_transfer import Move
-from raftmq.cli.commands.rabbitmq.plan import Plan, Remarks, plan_of
+from raftmq.cli.commands.rabbitmq.plan import NO_EQUAL, Plan, Remarks, plans_of
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import reading_of
 from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
-from raftmq.protocols.amqp.declarations import from_label, own_name
+from raftmq.protocols.amqp.declarations import from_label
 
 app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 
@@ -29,6 +32,11 @@ SOURCE_VARIABLE = "RAFTMQ_MOVE_FROM"
 NAMES_SHOWN = 20
 PROGRESS_INTERVAL_S = 10.0
 """The interval between progress lines when the output is not a terminal."""
+
+IntoOption = Annotated[
+    str | None,
+    typer.Option(metavar="VHOST", help="The destination virtual host in raftmq. Default: the one of the same name."),
+]
 
 
 @app.command("import")
@@ -43,9 +51,9 @@ async def import_definitions(
             "standard input.",
         ),
     ],
-    vhost: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The virtual host to import. Default: the only one in use, or /.")
-    ] = None,
+    vhost: Annotated[str | None, typer.Option(metavar="NAME", help="The virtual host to import. Default: all.")] = None,
+    into: IntoOption = None,
+    skip_users: Annotated[bool, typer.Option("--skip-users", help="Do not import users and permissions.")] = False,
     encoding: Annotated[
         str | None,
         typer.Option(
@@ -57,17 +65,24 @@ async def import_definitions(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Create the durable queues, exchanges and bindings that RabbitMQ exported, with the settings of their policies.
+    """Create the virtual hosts, durable queues, exchanges, bindings, users and permissions that RabbitMQ exported.
 
     Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
     exists with different settings, the rest is created and the exit code is 4.
     """
     found = definitions.read(file, reading_of(encoding).encoding)
-    plan = plan_of(found, _chosen(found, vhost))
+    vhosts = vhost_selection.selected(found, vhost, into)
+    plans = plans_of(found, vhosts)
+    access = AccessPlan() if skip_users else access_plan_of(found, vhosts, all_users=vhost is None)
     async with target.client() as client:
         with output.notices.status("importing"):
-            outcome = await carry_out(client, plan, dry_run=dry_run)
-    _show(plan, outcome, dry_run=dry_run, as_json=as_json)
+            existing = await vhost_selection.existing_vhosts(client)
+            new = [one for one in vhosts.values() if one not in existing]
+            if into is None:
+                await vhost_selection.reject_earlier_import(client, found, new)
+            outcome = await carry_out(client, plans, new, dry_run=dry_run)
+            await import_access(client, access, outcome, dry_run=dry_run)
+    _show(*_remarks(found, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
     if outcome.conflicts:
         raise CommandError(
             "some queues or exchanges already exist with settings that differ from the file",
@@ -76,21 +91,25 @@ async def import_definitions(
         )
 
 
-def _chosen(found: definitions.Definitions, vhost: str | None) -> str:
-    used = found.used_vhosts
-    chosen = vhost if vhost is not None else used[0] if len(used) == 1 else "/"
-    if used and chosen not in used:
-        raise CommandError(
-            f"the file has no queues or exchanges in virtual host {chosen}",
-            hint=f"use --vhost to choose one of: {', '.join(used)}",
-            code=ExitCode.USAGE,
-        )
-    return chosen
+def _remarks(
+    found: definitions.Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
+) -> tuple[Remarks, Remarks]:
+    """Collect what was skipped and what was changed. Names outside of "/" are followed by their virtual host."""
+    left_out, changed = Remarks(), Remarks()
+    for part in (*plans, access):
+        suffix = f" (in {part.vhost.name})" if isinstance(part, Plan) and part.vhost != DEFAULT_VHOST else ""
+        for collected, remarks in ((left_out, part.left_out), (changed, part.changed)):
+            for (what, why), names in remarks.items():
+                collected.add(what, why, *(name + suffix for name in names))
+    own = (one.name for one in found.global_parameters if one.name != "internal_cluster_id")
+    left_out.add("global parameters", NO_EQUAL, *own)
+    left_out.add("virtual hosts", "they were not selected", *(name for name in found.vhost_names if name not in vhosts))
+    return left_out, changed
 
 
-def _show(plan: Plan, outcome: ImportResult, *, dry_run: bool, as_json: bool) -> None:
+def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run: bool, as_json: bool) -> None:
     counts = {"made": outcome.made, "altered": outcome.altered, "present": outcome.present}
-    remarks = {"left_out": plan.left_out, "changed": plan.changed, "conflicts": outcome.conflicts}
+    remarks = {"left_out": left_out, "changed": changed, "conflicts": outcome.conflicts}
     if as_json:
         numbers = {name: {kind: counted[kind] for kind in KINDS} for name, counted in counts.items()}
         output.show_json({"dry_run": dry_run, **numbers, **{name: _listed(said) for name, said in remarks.items()}})
@@ -132,6 +151,7 @@ async def move(
     to: Annotated[
         str, typer.Option(metavar="QUEUE", help="The name of the destination queue in raftmq. Default: the same name.")
     ] = "",
+    into: IntoOption = None,
     follow: Annotated[bool, typer.Option("--follow", help="Keep moving new messages until Ctrl-C.")] = False,
     ca: Annotated[
         Path | None,
@@ -155,14 +175,16 @@ async def move(
         raise typer.BadParameter(str(error), param_hint="--from") from None
     if ca is not None and not address.is_tls:
         raise typer.BadParameter("requires an amqps:// URL, because amqp:// is not encrypted", param_hint="--ca")
-    name = own_name(to or queue)
-    async with target.client(RetryNotifier(name)) as client:
+    async with target.client(RetryNotifier(to or queue)) as client:
+        vhost = VirtualHost(into) if into else await vhost_selection.destination_of_move(client, address.vhost)
+        name = vhost.broker_name(to or queue)
         try:
             topic = await client.admin.describe_topic(name)
         except UnknownTopic:
-            hint = "create it with 'raftmq rabbitmq import', declare it in an application, or choose another with --to"
+            hint = "import it, declare it in an application, or choose another with --to and --into"
+            where = "raftmq" if vhost == DEFAULT_VHOST else f"the virtual host {vhost.name} of raftmq"
             raise CommandError(
-                f"queue {to or queue} does not exist in raftmq", hint=hint, code=ExitCode.REFUSED
+                f"queue {to or queue} does not exist in {where}", hint=hint, code=ExitCode.REFUSED
             ) from None
         async with client.producer(name) as producer, amqp_consumer.opened(address, queue, ca) as opened:
             ready, consumers = await opened.count()

@@ -33,6 +33,11 @@ def _as_table(value: Any) -> Any:
     return dict(value) if is_pairs else {} if value is None else value
 
 
+def _as_list(value: Any) -> Any:
+    """Convert the comma-separated tags of older exports to a list."""
+    return value.replace(",", " ").split() if isinstance(value, str) else value or []
+
+
 Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
 
 
@@ -90,10 +95,31 @@ class NamedObject(BaseModel):
     name: str
 
 
+class User(NamedObject):
+    """An exported user. The secrets are validated later, so that an invalid one skips only its user."""
+
+    password: Any = Field(None, repr=False)
+    password_hash: Any = Field(None, repr=False)
+    hashing_algorithm: Any = None
+    tags: Annotated[list[str], BeforeValidator(_as_list)] = []
+
+
 class Permission(VhostObject):
-    """A user's exported permissions in a virtual host."""
+    """A user's exported permissions in a virtual host. Each is a regular expression for queue and exchange names."""
 
     user: str
+    configure: str = ""
+    write: str = ""
+    read: str = ""
+
+
+class TopicPermission(VhostObject):
+    """The routing keys, as regular expressions, to which a user is limited on one topic exchange."""
+
+    user: str
+    exchange: str = ""
+    write: str = ""
+    read: str = ""
 
 
 class Definitions(BaseModel):
@@ -106,9 +132,9 @@ class Definitions(BaseModel):
     operator_policies: list[Policy] = []
     parameters: list[Parameter] = []
     global_parameters: list[NamedObject] = []
-    users: list[NamedObject] = []
+    users: list[User] = []
     permissions: list[Permission] = []
-    topic_permissions: list[Permission] = []
+    topic_permissions: list[TopicPermission] = []
     vhosts: list[NamedObject] = []
 
     @model_validator(mode="before")
@@ -125,6 +151,12 @@ class Definitions(BaseModel):
             else:
                 others.append(one)
         return document | {"parameters": others, "operator_policies": policies}
+
+    @property
+    def vhost_names(self) -> list[str]:
+        """All virtual hosts that the file names."""
+        owners = (thing.vhost for thing in (*self.queues, *self.exchanges, *self.policies, *self.permissions))
+        return sorted({*(vhost.name for vhost in self.vhosts), *(name for name in owners if name is not None)})
 
     @property
     def used_vhosts(self) -> list[str]:

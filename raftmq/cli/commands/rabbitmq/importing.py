@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
@@ -19,14 +19,15 @@ from raftmq.cli.commands.rabbitmq.policies import ALTERNATE
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.common.frozen import frozen
 from raftmq.common.health.types import TopicDescription
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
-from raftmq.core.metadata.features import CLUSTER_VERSION, LARGE_BATCHES
+from raftmq.core.metadata.features import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
 from raftmq.errors import ClusterTooOld, Outcome, RaftmqError
 from raftmq.protocols.amqp.declarations import (
     GROUP,
     Declaration,
-    batch_bytes,
     expect_same,
     from_label,
     group_settings,
@@ -37,7 +38,7 @@ from raftmq.settings import QueueSettings
 AT_ONCE = 64
 """The number of concurrent changes. The controller writes them in one batch."""
 TOPICS_MS = 120_000
-KINDS = ("queues", "exchanges", "bindings")
+KINDS = ("vhosts", "queues", "exchanges", "bindings", "users", "acls")
 Change = Callable[[], Awaitable[object]]
 
 
@@ -52,27 +53,50 @@ class ImportResult:
     conflicts: Remarks = field(default_factory=Remarks)
 
 
-async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> ImportResult:
-    """Import the plan, and add whatever is skipped to its list of omissions. Raises RaftmqError."""
-    return await _Import(client, plan, dry_run).run()
+@frozen
+class _Existing:
+    """What the cluster had before the import, keyed by broker name."""
+
+    topics: dict[str, TopicDescription]
+    groups: dict[str, QueueSettings]
+    exchanges: dict[str, ExchangeDescription]
+
+
+async def carry_out(
+    client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
+) -> ImportResult:
+    """Import the plans, and add whatever is skipped to their lists of omissions. Raises RaftmqError."""
+    existing = _Existing(
+        {topic.name: topic for topic in await client.admin.list_topics()},
+        {group.topic: group.settings for group in await client.queues.list_groups() if group.group == GROUP},
+        {exchange.name: exchange for exchange in await client.exchanges.list()},
+    )
+    outcome = ImportResult()
+    for plan in plans:
+        await _Import(client, plan, existing, outcome, dry_run).run(is_new_vhost=plan.vhost in new_vhosts)
+    return outcome
 
 
 class _Import:
-    def __init__(self, client: Client, plan: Plan, dry_run: bool) -> None:
+    def __init__(self, client: Client, plan: Plan, existing: _Existing, outcome: ImportResult, dry_run: bool) -> None:
         self._client = client
         self._plan = plan
         self._dry_run = dry_run
-        self._outcome = ImportResult()
+        self._existing = existing
+        self._outcome = outcome
         self._different: set[tuple[str, str]] = set()
         """The kind and name of each existing object that differs from its definition."""
 
-    async def run(self) -> ImportResult:
-        present = {exchange.name: exchange for exchange in await self._client.exchanges.list()}
+    async def run(self, *, is_new_vhost: bool) -> None:
+        if is_new_vhost:
+            await self._do([partial(self._client.admin.create_virtual_host, self._plan.vhost.name)])
+        (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
+        known = self._existing.exchanges
+        present = {key: known[key] for key in self._plan.exchanges if key in known}
         # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
-        await self._queues()
+        await self._queues(can_validate=not is_new_vhost)
         await self._exchanges(present)
         await self._bindings(present)
-        return self._outcome
 
     async def _do(self, changes: list[Change]) -> None:
         for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):
@@ -83,17 +107,15 @@ class _Import:
 
     def _agrees(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
         try:
-            expect_same(present, wanted)
+            expect_same(present, wanted, self._plan.vhost)
         except AmqpError as error:
             self._outcome.conflicts.add(kind, str(error).partition(" - ")[2], wanted.name)
             self._different.add((kind, key))
             return False
         return True
 
-    async def _queues(self) -> None:
-        client, outcome = self._client, self._outcome
-        topics = {topic.name: topic for topic in await client.admin.list_topics()}
-        groups = {group.topic: group.settings for group in await client.queues.list_groups() if group.group == GROUP}
+    async def _queues(self, *, can_validate: bool) -> None:
+        topics, groups, outcome = self._existing.topics, self._existing.groups, self._outcome
         new: dict[str, Queue] = {}
         changes: list[Change] = []
         for key, queue in self._plan.queues.items():
@@ -103,11 +125,13 @@ class _Import:
                 lacking = self._policies(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking
+        outcome.made["queues"] += len(new)
+        if self._dry_run and not can_validate:
+            return
         try:
             await self._create([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
         except ClusterTooOld:
             await self._create([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
-        outcome.made["queues"] = len(new)
         await self._do(changes)
 
     async def _create(self, topics: list[NewTopic]) -> None:
@@ -193,7 +217,7 @@ class _Import:
                 self._outcome.present["bindings"] += 1
             else:
                 changes.append(partial(self._bind, source, binding))
-        self._outcome.made["bindings"] = len(changes)
+        self._outcome.made["bindings"] += len(changes)
         await self._do(changes)
 
     async def _bind(self, source: str, binding: Binding) -> None:
@@ -210,7 +234,12 @@ class _Import:
 
 
 def _new_topic(key: str, queue: Queue, cluster_version: int) -> NewTopic:
-    settings: dict[str, Any] = {"max_batch_bytes": batch_bytes(cluster_version), "amqp_settings": queue.declared.label}
+    settings: dict[str, Any] = {
+        "max_batch_bytes": batch_bytes_max(cluster_version),
+        "amqp_settings": queue.declared.label,
+    }
     if queue.unused_ms:
         settings["unused_ms"] = queue.unused_ms
-    return NewTopic(key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed)})
+    return NewTopic(
+        key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed, queue.vhost)}
+    )

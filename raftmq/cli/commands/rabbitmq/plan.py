@@ -7,6 +7,7 @@ declaration differ.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
@@ -14,10 +15,11 @@ from typing import Any, TypeVar
 from raftmq.cli.commands.rabbitmq.definitions import Definitions, ExportedBinding, Policy, QueueOrExchange, VhostObject
 from raftmq.cli.commands.rabbitmq.policies import ALTERNATE, EXCHANGE, OF_QUEUES, Policies, with_policy
 from raftmq.common.frozen import frozen
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings, own_name
+from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
 
@@ -29,6 +31,7 @@ UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
 NO_EQUAL = "raftmq has no equivalent"
 LOOSE = "their source or destination was skipped, or is not in the file"
 _DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
+_OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
 _VOID = "undefined"
 """How RabbitMQ exports a header of a binding that has no value."""
 
@@ -48,6 +51,7 @@ class Queue:
     declared: Declaration
     governed: Declaration
     """The declaration, including the arguments that policies add."""
+    vhost: VirtualHost = DEFAULT_VHOST
 
     @property
     def unused_ms(self) -> int:
@@ -56,8 +60,9 @@ class Queue:
     @property
     def by_policy(self) -> dict[str, Any]:
         """The queue group settings that RabbitMQ policies override."""
-        own = asdict(group_settings(self.declared))
-        return {name: value for name, value in asdict(group_settings(self.governed)).items() if value != own[name]}
+        own = asdict(group_settings(self.declared, self.vhost))
+        governed = asdict(group_settings(self.governed, self.vhost))
+        return {name: value for name, value in governed.items() if value != own[name]}
 
 
 @frozen
@@ -73,6 +78,8 @@ class Exchange:
 class Plan:
     """The queues, exchanges and bindings to import, keyed by their names in raftmq."""
 
+    vhost: VirtualHost = DEFAULT_VHOST
+    """The virtual host of the cluster in which they are created."""
     queues: dict[str, Queue] = field(default_factory=dict)
     exchanges: dict[str, Exchange] = field(default_factory=dict)
     bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
@@ -82,21 +89,42 @@ class Plan:
     """The objects that are imported, but may behave differently in raftmq."""
 
 
-def plan_of(definitions: Definitions, vhost: str) -> Plan:
-    return _Planner(definitions, vhost).plan()
+def plan_of(definitions: Definitions, vhost: str, into: VirtualHost | None = None) -> Plan:
+    """Plan the import of the file's virtual host `vhost`, by default into the virtual host of the same name."""
+    return _Planner(definitions, vhost, into or VirtualHost(vhost)).plan()
+
+
+def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> list[Plan]:
+    """Plan the import of several virtual hosts. `vhosts` maps their names in the file to those of the cluster."""
+    parts = defaultdict[str | None, list[tuple[str, VhostObject]]](list)
+    for kind in _OF_VHOST:
+        for thing in getattr(definitions, kind):
+            parts[thing.vhost].append((kind, thing))
+    plans, default = [], default_destination(vhosts)
+    for name, into in vhosts.items():
+        own = [*parts[name], *(parts[None] if into == default else ())]
+        lists: dict[str, Any] = {kind: [thing for its_kind, thing in own if its_kind == kind] for kind in _OF_VHOST}
+        plans.append(plan_of(Definitions.model_construct(**lists), name, into))
+    return plans
+
+
+def default_destination(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
+    """Return the virtual host for the objects that name none, as in the export of a single virtual host."""
+    return vhosts.get("/") or next(iter(vhosts.values()))
 
 
 class _Planner:
-    def __init__(self, definitions: Definitions, vhost: str) -> None:
+    def __init__(self, definitions: Definitions, vhost: str, into: VirtualHost) -> None:
         self._definitions = definitions
         self._vhost = vhost
-        self._plan = Plan()
+        self._key = into.broker_name
+        self._plan = Plan(into)
         self._leave_out = self._plan.left_out.add
         self._policies = [
             Policies(self._here(policies), self._unreadable)
             for policies in (definitions.policies, definitions.operator_policies)
         ]
-        self._exchanges = {name: Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
+        self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All exchanges that the plan may need."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
@@ -112,7 +140,7 @@ class _Planner:
         for exchange in self._here(definitions.exchanges):
             self._exchange(exchange)
         for key, declared in self._exchanges.items():
-            if key not in BUILT_IN or self._alternate(declared):
+            if local_name(key) not in BUILT_IN or self._alternate(declared):
                 self._place(key)
         for bound in self._here(definitions.bindings):
             self._binding(bound)
@@ -123,12 +151,6 @@ class _Planner:
         definitions, leave_out = self._definitions, self._leave_out
         unused = (policy.name for policies in self._policies for policy in policies.unused)
         leave_out("policies", "they do not apply to any imported queue or exchange", *unused)
-        users = (user.name for user in definitions.users)
-        leave_out("users", "their passwords are not in the file: create them with 'raftmq user add'", *users)
-        allowed = (one.user for one in self._here((*definitions.permissions, *definitions.topic_permissions)))
-        leave_out(
-            "permissions", "raftmq's ACLs match names and prefixes: create them with 'raftmq acl allow'", *allowed
-        )
         for parameter in self._here(definitions.parameters):
             why = (
                 "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
@@ -136,21 +158,13 @@ class _Planner:
                 else NO_EQUAL
             )
             leave_out(f"{parameter.component} parameters", why, parameter.name)
-        own = (one.name for one in definitions.global_parameters if one.name != "internal_cluster_id")
-        leave_out("global parameters", NO_EQUAL, *own)
-        others = {*definitions.used_vhosts, *(vhost.name for vhost in definitions.vhosts)} - {self._vhost}
-        leave_out(
-            "virtual hosts",
-            "a raftmq cluster has only one virtual host; choose which to import with --vhost",
-            *sorted(others),
-        )
 
     def _is_new(self, thing: QueueOrExchange, what: str, known: Mapping[str, object]) -> bool:
         if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
             self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", thing.name)
         elif thing.name.startswith("amq."):
             self._leave_out(what, "names that begin with amq. are reserved", thing.name)
-        elif own_name(thing.name) in known:
+        elif self._key(thing.name) in known:
             self._leave_out(what, "another entry in the file maps to the same name in raftmq", thing.name)
         else:
             return True
@@ -178,7 +192,9 @@ class _Planner:
             for policies in self._policies:
                 if (policy := policies.of(queue.name, kind)) is not None:
                     governed = with_policy(governed, self._given(policy), kind)
-            self._plan.queues[own_name(queue.name)] = Queue(declared, self._declared(queue.name, governed))
+            self._plan.queues[self._key(queue.name)] = Queue(
+                declared, self._declared(queue.name, governed), self._plan.vhost
+            )
 
     def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
@@ -233,7 +249,7 @@ class _Planner:
         elif self._is_new(exchange, "exchanges", self._exchanges):
             arguments = {name: value for name, value in exchange.arguments.items() if _is_of_exchanges(name, value)}
             try:
-                self._exchanges[own_name(exchange.name)] = declarations.declared_exchange(
+                self._exchanges[self._key(exchange.name)] = declarations.declared_exchange(
                     exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
                 )
             except AmqpError as error:
@@ -250,7 +266,7 @@ class _Planner:
         for key, value in given.items():
             if key.startswith("federation-") and policy is not None:
                 self._leave_out("keys of policies", NO_EQUAL, f"{key}={value!r} of {policy.name}")
-        return own_name(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
+        return self._key(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
 
     def _place(self, key: str) -> None:
         """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
@@ -271,7 +287,7 @@ class _Planner:
     # -- bindings ----------------------------------------------------------------------------------------------------
 
     def _binding(self, bound: ExportedBinding) -> None:
-        source, to = own_name(bound.source), own_name(bound.destination)
+        source, to = self._key(bound.source), self._key(bound.destination)
         if not source:
             return  # every queue is bound to the default exchange
         to_queue = bound.destination_type == "queue"

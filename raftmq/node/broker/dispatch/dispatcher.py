@@ -273,6 +273,11 @@ class CallDispatcher:
         self._admission = admission
         self.authorizer = admission.authorizer
 
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version in this node's metadata."""
+        return self._controller.image.cluster_version
+
     def admits(self, caller: Caller) -> bool:
         """Return whether `caller` may call methods other than login. Check this before any costly work on a request."""
         return self._admission.admits(caller)

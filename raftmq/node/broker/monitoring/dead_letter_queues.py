@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from raftmq.common.frozen import frozen
+from raftmq.common.virtual_hosts import local_name, sibling_name
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.node.broker.monitoring.queue_names import declared_name
 
 AMQP_DEFAULT_EXCHANGE = "amq.default"
 """The exchange that routes to the queue named by the routing key. The metadata has no bindings for it."""
@@ -33,7 +33,6 @@ class DeadLetterQueues:
     def __init__(self, image: MetadataImage) -> None:
         self.image = image
         self._router = Router(image.exchanges)
-        self._declared: dict[str, str] | None = None
         by_route = defaultdict[tuple[str, str, str], list[DeadLetterSource]](list)
         for group in image.queue_groups.values():
             settings, topic = group.settings, image.topic_by_id(group.topic_id)
@@ -52,10 +51,8 @@ class DeadLetterQueues:
 
     def _destinations(self, exchange: str, key: str) -> Iterable[str]:
         exchanges = self.image.exchanges
-        if exchange == AMQP_DEFAULT_EXCHANGE and exchange not in exchanges:
-            if self._declared is None:
-                self._declared = {declared_name(topic): name for name, topic in self.image.topics.items()}
-            return (self._declared.get(key, key),) if key else ()
+        if local_name(exchange) == AMQP_DEFAULT_EXCHANGE and exchange not in exchanges:
+            return (sibling_name(exchange, key),) if key else ()
         if key and exchange in exchanges and exchanges[exchange].kind is not ExchangeKind.HEADERS:
             return self._router.route(exchange, key).topics
         topics, reached, pending = dict[str, None](), {exchange}, [exchange]

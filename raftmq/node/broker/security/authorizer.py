@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -18,7 +19,7 @@ from raftmq.common.auth.audit import AuditEvent, AuditLog
 from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller, CallerKind
 from raftmq.common.auth.permissions import Permissions, Sees, everything
 from raftmq.common.auth.producer_ids import ProducerOwners
-from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.auth.rules import BASIC_RESOURCES, Operation, Resource
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import (
@@ -33,7 +34,7 @@ from raftmq.errors import (
     UnknownQueueGroup,
     UnknownTopic,
 )
-from raftmq.node.broker.security import destructive_requests
+from raftmq.node.broker.security import binding_permissions, destructive_requests
 from raftmq.node.broker.security.redaction import redacted, retell_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
@@ -65,7 +66,7 @@ class Need:
 
 
 READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = Operation
-TOPIC, GROUP, EXCHANGE, CLUSTER = Resource
+TOPIC, GROUP, EXCHANGE, CLUSTER = BASIC_RESOURCES
 
 ANYBODY = None
 """Marks a method that unauthenticated callers may use."""
@@ -127,6 +128,11 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
     return Need(operation, EXCHANGE, field, UnknownExchange)
 
 
+def _binding(*needs: Need) -> tuple[Need, ...]:
+    """Exempt a caller from `needs` if the rules for the resource BINDING allow both ends of the binding."""
+    return tuple(replace(need, unless=binding_permissions.may_bind) for need in needs)
+
+
 _SEE_CLUSTER = (Need(DESCRIBE, CLUSTER),)
 _OPERATE = (Need(ALTER, CLUSTER),)
 _ADMINISTER = (Need(WRITE, CLUSTER),)
@@ -162,6 +168,11 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.SetQuota": _OPERATE,
     "Admin.DeleteQuota": _OPERATE,
     "Admin.ListQuotas": _SEE_CLUSTER,
+    "Admin.CreateVirtualHost": _OPERATE,
+    "Admin.DeleteVirtualHost": (
+        *_OPERATE, Need(WRITE, CLUSTER, unless=_is_gentle, purpose="this request would delete queues and exchanges"),
+    ),
+    "Admin.ListVirtualHosts": SIGNED_IN,  # it omits those that the caller may not use
     "Cluster.DescribeCluster": _SEE_CLUSTER,
     "Cluster.ListReplicas": _SEE_CLUSTER,
     "Cluster.ListOperations": _SEE_CLUSTER,
@@ -180,10 +191,14 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
         Need(CREATE, EXCHANGE, "name", unless=_relabels), _exchange(WRITE, "alternate_exchange"),
         Need(ALTER, EXCHANGE, "name", UnknownExchange, lambda *asked: not _relabels(*asked)),
     ),
-    # With force, it is also unbound from every other exchange.
-    "Exchanges.DeleteExchange": (_exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=_is_gentle)),
-    "Exchanges.Bind": (_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")),
-    "Exchanges.Unbind": (_exchange(ALTER),),
+    # With force, it is also unbound from every other exchange of its virtual host.
+    "Exchanges.DeleteExchange": (
+        _exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=binding_permissions.may_unbind_sources),
+    ),
+    "Exchanges.Bind": _binding(
+        _exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")
+    ),
+    "Exchanges.Unbind": _binding(_exchange(ALTER)),
     "Exchanges.ListExchanges": SIGNED_IN,
     "Exchanges.TraceRoute": (_exchange(DESCRIBE),),
     "Exchanges.Publish": (_exchange(WRITE),),  # creating a binding already required WRITE on its topic

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raftmq.common.virtual_hosts import local_name
 from raftmq.core.exchanges import Route
 from raftmq.errors import (
     DeadlineExceeded,
@@ -59,8 +60,8 @@ class TransientQueueBridge:
         self, queues: Sequence[str], exchange: str, routing_key: str, records: Sequence[types_pb2.Record], limit_ms: int
     ) -> None:
         context = self._context
-        targets = [target for name in queues if (target := self._queues.target(name)) is not None]
-        if context.is_memory_full and any(isinstance(target, MemoryQueue) for target in targets):
+        targets = {name: target for name in queues if (target := self._queues.target(name)) is not None}
+        if context.is_memory_full and any(isinstance(target, MemoryQueue) for target in targets.values()):
             raise MemoryPressure("the transient queues of this node have reached their memory limit")
         now_ms = context.view.local_partitions.wall_ms()
         messages = self._messages(exchange, routing_key, records, now_ms)
@@ -74,7 +75,7 @@ class TransientQueueBridge:
             arrived.set()
 
         context.add_in_flight(size)
-        receipt, wrapped = Receipt(ended, size), list(map(self._routes.with_overflow_policy, targets))
+        receipt, wrapped = Receipt(ended, size), [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
         for envelope, record in messages:
             for queue in wrapped:
                 queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
@@ -95,7 +96,7 @@ class TransientQueueBridge:
     ) -> list[tuple[Envelope, types_pb2.Record]]:
         """Return the records that have not expired, each with the envelope of a message published to `exchange`."""
         known = self._context.cluster.image.exchanges.get(exchange)
-        route = route_of(exchange if known is None else exchange_of(known).name, routing_key)
+        route = route_of(local_name(exchange) if known is None else exchange_of(known).name, routing_key)
         messages = []
         try:
             for record in records:

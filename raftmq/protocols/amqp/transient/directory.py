@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
+from raftmq.common.virtual_hosts import local_name
 from raftmq.core.exchanges.matching import Headers, Matcher
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
 from raftmq.protocols.amqp.declarations import Declaration, from_label
@@ -68,18 +69,27 @@ def place_of(topic: str) -> tuple[NodeId, str] | None:
 
 
 class Directory:
-    """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names."""
+    """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names.
 
-    def __init__(self, me: NodeId) -> None:
+    `on_own` is called with each fact of this node that changes, and `on_others` with each queue about which another
+    node's facts have changed.
+    """
+
+    def __init__(
+        self,
+        me: NodeId,
+        *,
+        on_own: Callable[[Key], None] = lambda _: None,
+        on_others: Callable[[str], None] = lambda _: None,
+    ) -> None:
         self.me = me
         self.own: dict[Key, str] = {}
         self.version = 0
         """The version of `own`."""
         self.routes_version = 0
         """This changes whenever a message could be routed differently than before."""
-        self.on_own: Callable[[Key], None] = lambda key: None
-        self.on_others: Callable[[str], None] = lambda queue: None
-        """Called when another node's facts about a queue have changed."""
+        self._on_own = on_own
+        self._on_others = on_others
         self._copies: dict[NodeId, _Copy] = {}
         self._homes: dict[str, dict[NodeId, Home]] = {}
         self._consumers: dict[str, dict[NodeId, str]] = {}
@@ -138,7 +148,7 @@ class Directory:
     def _set(self, key: Key, value: str) -> None:
         if self._apply(self.me, self.own, key, value):
             self.version += 1
-            self.on_own(key)
+            self._on_own(key)
 
     # -- other nodes' facts ------------------------------------------------------------------------------------------
 
@@ -169,7 +179,7 @@ class Directory:
     def _change(self, node: NodeId, copy: _Copy, changes: dict[Key, str]) -> None:
         changed = {key[1]: None for key, value in changes.items() if self._apply(node, copy.facts, key, value)}
         for queue in changed:
-            self.on_others(queue)
+            self._on_others(queue)
 
     def _apply(self, node: NodeId, facts: dict[Key, str], key: Key, value: str) -> bool:
         if facts.get(key, "") == value:
@@ -189,7 +199,7 @@ class Directory:
                 self._homes,
                 queue,
                 node,
-                Home(node, int(born), from_label(label) or Declaration(queue)) if value else None,
+                Home(node, int(born), from_label(label) or Declaration(local_name(queue))) if value else None,
             )
         elif kind == FactKind.BINDING:
             self._bind(node, queue, detail, is_bound=bool(value))

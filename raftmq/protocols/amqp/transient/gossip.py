@@ -51,19 +51,28 @@ class _Link:
 
 
 class DirectoryGossip:
-    """Sends this node's directory changes to its peers, and merges theirs."""
+    """Sends this node's directory changes to its peers, and merges theirs.
 
-    def __init__(self, context: AmqpContext, directory: Directory) -> None:
+    `on_full_update` is called when a peer has sent all its facts. It may have been cut off, and hold conflicting
+    queues. `on_metadata` is called before responding to a peer, once the metadata that it announced has arrived or
+    timed out.
+    """
+
+    def __init__(
+        self,
+        context: AmqpContext,
+        directory: Directory,
+        *,
+        on_full_update: Callable[[], None],
+        on_metadata: Callable[[], None],
+    ) -> None:
         self._context = context
         self._directory = directory
         self._incarnation = secrets.randbits(63)
         self._links: dict[NodeId, _Link] = {}
         self._metadata_version = 0
-        self.on_all: Callable[[], None] = lambda: None
-        """This is called when a peer has sent all its facts. It may have been cut off, and hold conflicting queues."""
-        self.on_metadata: Callable[[], None] = lambda: None
-        """This is called before responding to a peer, once the metadata that it announced has arrived or timed out."""
-        directory.on_own = self._changed
+        self._on_full_update = on_full_update
+        self._on_metadata = on_metadata
 
     def set_nodes(self, nodes: Iterable[NodeId]) -> None:
         others = set(nodes) - {self._directory.me}
@@ -78,7 +87,8 @@ class DirectoryGossip:
             link.wake()
             link.task = self._context.spawn(self._run(node, link))
 
-    def _changed(self, key: Key) -> None:
+    def announce(self, key: Key) -> None:
+        """Send a changed fact of this node to all peers with the next batch."""
         for link in self._links.values():
             if link.version is not None:
                 link.changed[key] = None
@@ -156,7 +166,7 @@ class DirectoryGossip:
             async with asyncio.timeout(METADATA_S):
                 while cluster.image.version < request.metadata_version:
                     await cluster.change()
-        self.on_metadata()
+        self._on_metadata()
         facts = self._facts(None, ()) if request.wants_all else None
         return amqp_pb2.TellQueuesResponse(wants_all=not is_merged, facts=facts).SerializeToString()
 
@@ -166,7 +176,7 @@ class DirectoryGossip:
         if not self._directory.merge(node, received.incarnation, since, received.version, facts):
             return False
         if since is None:
-            self.on_all()
+            self._on_full_update()
         if (link := self._links.get(node)) is not None:
             if link.silence is not None:
                 link.silence.cancel()

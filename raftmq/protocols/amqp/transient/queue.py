@@ -29,8 +29,8 @@ class QueueRegistry(Protocol):
         """Handle a queue that has not been used for its ``x-expires`` time. It may still have consumers."""
 
 
-DeadLetterHandler = Callable[[Declaration, Message, str], None]
-"""A function that takes a queue's declaration, a dead letter and the reason."""
+DeadLetterHandler = Callable[[str, Declaration, Message, str], None]
+"""A function that takes a queue's broker name, its declaration, a dead letter and the reason."""
 
 
 class _Place(NamedTuple):
@@ -178,7 +178,7 @@ class MemoryQueue(Queue):
 
     def _dead_letter(self, message: Message, reason: str) -> None:
         self._context.bytes_in_memory -= _size(message)
-        self._route_dead_letter(self.declared, message, reason)
+        self._route_dead_letter(self.key, self.declared, message, reason)
 
     async def get(self) -> tuple[Message | None, int]:
         self.touch()

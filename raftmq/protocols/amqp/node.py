@@ -1,7 +1,7 @@
-"""The virtual host "/" on one node.
+"""The AMQP queues, routing and topology of one node, which all virtual hosts share.
 
-If any node of the cluster has an `amqp_port`, every node has a virtual host. A node without the port may still lead a
-queue's partition, and then routes its dead letters.
+If any node of the cluster has an `amqp_port`, every node has them. A node without the port may still lead a queue's
+partition, and then routes its dead letters.
 """
 
 from __future__ import annotations
@@ -29,25 +29,35 @@ from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
 from raftmq.protocols.amqp.transient.remote_server import RemoteQueueServer
 
 
-class VirtualHost:
+class AmqpNode:
     """Wires together a node's queues, routing, topology and gossip, and serves their peer methods.
 
-    `on_acl_change` is called when users or ACLs have changed.
+    `on_access_change` is called when users, ACLs or virtual hosts have changed.
     """
 
-    def __init__(self, context: AmqpContext, on_acl_change: Callable[[], None]) -> None:
+    def __init__(self, context: AmqpContext, on_access_change: Callable[[], None]) -> None:
         self.context = context
-        self._on_acl_change = on_acl_change
-        directory = Directory(context.cluster.node_id)
-        self.gossip = DirectoryGossip(context, directory)
-        self.queues = Queues(context, directory, self.gossip)
+        self._on_access_change = on_access_change
+        # The parts call each other in cycles, so a hook of a part that is built later is looked up when it is called.
+        directory = Directory(
+            context.cluster.node_id,
+            on_own=lambda fact: self.gossip.announce(fact),
+            on_others=lambda queue: self.queues.changed_elsewhere(queue),
+        )
+        self.gossip: DirectoryGossip = DirectoryGossip(
+            context, directory, on_full_update=lambda: self.queues.resolve_conflicts(), on_metadata=self._follow
+        )
+        self.queues: Queues = Queues(
+            context,
+            directory,
+            self.gossip,
+            route_dead_letter=lambda *letter: self.dead_letters.route_dead_letter(*letter),
+            on_unbound=lambda exchanges: self.topology.unbound(exchanges),
+        )
         self.routes = Routes(context, directory, self.queues)
-        self.topology = Topology(context, directory, self.gossip, self.queues)
-        self.dead_letters = DeadLetterRoutes(context, self.routes)
-        self.queues.route_dead_letter, self.queues.unbound = self.dead_letters.route_dead_letter, self.topology.unbound
-        self.gossip.on_metadata = self._follow
-        context.view.temporary_queues = self.queues.listed
-        context.view.routing.transient = TransientQueueBridge(context, self.queues, self.routes)
+        self.topology: Topology = Topology(context, directory, self.gossip, self.queues)
+        self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes)
+        self.bridge = TransientQueueBridge(context, self.queues, self.routes)
         self._remote_server = RemoteQueueServer(context, self.queues)
         self._image = MetadataImage()
         self._ready = asyncio.Event()
@@ -89,8 +99,12 @@ class VirtualHost:
         self._image = image
         self.gossip.set_nodes(image.nodes)
         self.queues.follow_metadata()
-        if image.rules is not before.rules or image.users is not before.users:
-            self._on_acl_change()
+        if (
+            image.rules is not before.rules
+            or image.users is not before.users
+            or image.virtual_hosts is not before.virtual_hosts
+        ):
+            self._on_access_change()
 
     @property
     def peer_methods(self) -> PeerMethods:

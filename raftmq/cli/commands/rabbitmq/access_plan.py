@@ -1,0 +1,228 @@
+"""Translates RabbitMQ's users and permissions into raftmq's users and ACL rules. This module does no I/O.
+
+    RabbitMQ             raftmq
+    configure            create and delete on topics and exchanges
+    write                write on exchanges, and on the destinations of bindings
+    write, amq.default   write on every topic of the virtual host, because the default exchange reaches them all
+    read                 read on topics and on the group "amqp", and on the sources of bindings
+
+A permission that ACL rules cannot express is narrowed and reported. It is never widened.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from raftmq.cli.commands.rabbitmq.definitions import Definitions, Permission, TopicPermission, User
+from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
+from raftmq.cli.commands.rabbitmq.plan import Remarks, default_destination
+from raftmq.common.auth import rabbitmq_passwords
+from raftmq.common.auth.callers import user_name_problem
+from raftmq.common.auth.rules import Operation, Resource, Rule
+from raftmq.common.auth.scram import Verifier, make_verifiers
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.users import check_name
+from raftmq.errors import InvalidArgument
+from raftmq.protocols.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP
+
+READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = map(int, Operation)
+_GRANTS: Mapping[str, Mapping[Resource, int]] = {
+    "configure": {Resource.TOPIC: CREATE | DELETE, Resource.EXCHANGE: CREATE | DELETE},
+    "write": {Resource.TOPIC: DESCRIBE, Resource.EXCHANGE: WRITE, Resource.BINDING: WRITE},
+    "read": {Resource.TOPIC: READ, Resource.EXCHANGE: DESCRIBE, Resource.BINDING: READ},
+}
+_FULL_ACCESS = {Resource.TOPIC: READ | WRITE | CREATE | DELETE, Resource.EXCHANGE: WRITE | CREATE | ALTER | DELETE}
+_ALGORITHMS = {
+    hashlib.new(name).digest_size + rabbitmq_passwords.SALT_BYTES: name
+    for name in rabbitmq_passwords.MECHANISMS.values()
+}
+"""The hash function that yields a password hash of each length, for files that do not name it."""
+_GUEST = "guest"
+NARROWED = (
+    "ACLs match only names and prefixes, so the pattern was narrowed: it covers the matching names in the file, but "
+    "may miss later ones; add those with 'raftmq acl allow'"
+)
+
+
+@dataclass
+class PlannedUser:
+    """A user to import. `make_verifiers` takes some milliseconds, and is None if the user has no password."""
+
+    make_verifiers: Callable[[], tuple[Verifier, ...]] | None = field(default=None, repr=False)
+    is_administrator: bool = False
+    """Whether the user has RabbitMQ's tag "administrator", and could therefore give itself any permission there."""
+    rules: dict[tuple[Resource, str], Rule] = field(default_factory=dict)
+
+
+@dataclass
+class AccessPlan:
+    """The users to import with their ACL rules, keyed by user name."""
+
+    users: dict[str, PlannedUser] = field(default_factory=dict)
+    left_out: Remarks = field(default_factory=Remarks)
+    changed: Remarks = field(default_factory=Remarks)
+
+
+def access_plan_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost], *, all_users: bool) -> AccessPlan:
+    """Plan the permissions in `vhosts`, which maps virtual hosts of the file to those of the cluster.
+
+    Without `all_users`, users who have no permission in them are omitted.
+    """
+    return _AccessPlanner(definitions, vhosts).plan(all_users)
+
+
+class _AccessPlanner:
+    def __init__(self, definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> None:
+        self._definitions = definitions
+        self._vhosts = dict[str | None, VirtualHost](vhosts.items())
+        self._vhosts[None] = default_destination(vhosts)
+        self._plan = AccessPlan()
+        self._known_names = defaultdict[str | None, set[str]](lambda: {DEFAULT_EXCHANGE, *BUILT_IN})
+        for thing in (*definitions.queues, *definitions.exchanges):
+            self._known_names[thing.vhost].update([thing.name] if thing.name else ())
+        self._cannot_purge = {one.user for one in definitions.permissions if not _may_alter_group(one)}
+
+    def plan(self, all_users: bool) -> AccessPlan:
+        permissions = [one for one in self._definitions.permissions if one.vhost in self._vhosts]
+        # A user with permissions but no entry is authenticated in some other way, such as by a certificate.
+        users = {one.user: User(name=one.user) for one in permissions}
+        users |= {user.name: user for user in self._definitions.users if all_users or user.name in users}
+        for user in users.values():
+            self._user(user)
+        # As in RabbitMQ, the last entry for a user and a virtual host replaces earlier ones.
+        for permission in {(one.user, one.vhost): one for one in permissions}.values():
+            if permission.user in self._plan.users:
+                self._permission(permission)
+        for restriction in self._definitions.topic_permissions:
+            if restriction.user in self._plan.users and restriction.vhost in self._vhosts:
+                self._topic_permission(restriction)
+        return self._plan
+
+    def _user(self, user: User) -> None:
+        plan = self._plan
+        try:
+            make = _password_of(user)
+        except (ValueError, InvalidArgument) as error:
+            plan.left_out.add("users", str(error), user.name)
+            return
+        plan.users[user.name] = PlannedUser(make, "administrator" in user.tags)
+        if make is None:
+            plan.changed.add("users", "they have no password in the file, so they need a client certificate", user.name)
+        elif user.name == _GUEST:
+            plan.changed.add("users", "RabbitMQ may limit this user to localhost, but raftmq does not", user.name)
+        tags = (f"{tag} of {user.name}" for tag in user.tags)
+        plan.left_out.add("user tags", "raftmq has roles instead: grant one with 'raftmq acl grant'", *tags)
+
+    def _add(self, user: str, resource: Resource, name: str, allow: int = 0, deny: int = 0) -> None:
+        rules = self._plan.users[user].rules
+        known = rules.get((resource, name), Rule(user, resource, name))
+        rules[resource, name] = Rule(user, resource, name, known.allow | allow, known.deny | deny)
+
+    def _permission(self, permission: Permission) -> None:
+        user, vhost = permission.user, self._vhosts[permission.vhost]
+        names = {verb: self._rule_names(permission, verb) for verb in _GRANTS}
+        if all(found == [vhost.wildcard] for found in names.values()):
+            for resource, operations in _FULL_ACCESS.items():
+                self._add(user, resource, vhost.wildcard, operations)
+        else:
+            for verb, grants in _GRANTS.items():
+                for resource, operations in grants.items():
+                    for name in names[verb]:
+                        self._add(user, resource, name, operations)
+        if matcher(permission.write)(DEFAULT_EXCHANGE):
+            self._add(user, Resource.TOPIC, vhost.wildcard, WRITE)
+        if names["read"] and user in self._cannot_purge:
+            self._add(user, Resource.GROUP, GROUP, READ)
+            why = "purging needs 'delete' on the queue and 'alter' on the group amqp, which would allow more"
+            self._plan.left_out.add("permissions to purge queues", why, user)
+        elif names["read"]:
+            self._add(user, Resource.GROUP, GROUP, READ | ALTER)
+
+    def _rule_names(self, permission: Permission, verb: str) -> list[str]:
+        """Return the names and prefixes for the ACL rules that stand for one pattern of a permission."""
+        pattern, vhost = getattr(permission, verb), self._vhosts[permission.vhost]
+        found = expand(pattern)
+        if found.is_everything:
+            return [vhost.wildcard]
+        known, matches = self._known_names[permission.vhost], matcher(pattern)
+        others = [vhost.broker_name(name) for name in known if not matches(name)]
+        prefixes = {prefix: rule for prefix in found.prefixes if (rule := _prefix_rule(vhost, prefix, others))}
+        if not found.is_complete or len(prefixes) < len(found.prefixes):
+            where = f"{verb} {pattern!r} of {permission.user} in {permission.vhost or '/'}"
+            self._plan.changed.add("permissions", NARROWED, where)
+        covered = NameSet(prefixes=frozenset(prefixes))
+        exact = (name for name in {*found.names, *filter(matches, known)} if name not in covered)
+        return sorted({*prefixes.values(), *map(vhost.broker_name, exact)})
+
+    def _topic_permission(self, restriction: TopicPermission) -> None:
+        """Deny what RabbitMQ limits to certain routing keys, because ACL rules cannot name routing keys."""
+        exchange = self._vhosts[restriction.vhost].broker_name(restriction.exchange)
+        for verb, operation, action in (("write", WRITE, "publishing to"), ("read", ALTER, "binding to")):
+            pattern = getattr(restriction, verb)
+            # A routing key may be empty, unlike a name, so ".+" is a restriction.
+            if exchange and not (expand(pattern).is_everything and matcher(pattern)("")):
+                self._add(restriction.user, Resource.EXCHANGE, exchange, deny=operation)
+                why = f"ACLs cannot limit routing keys, so {action} the exchange is denied altogether"
+                self._plan.left_out.add("topic permissions", why, f"{verb} of {restriction.user} on {exchange}")
+
+
+def _prefix_rule(vhost: VirtualHost, prefix: str, others: Iterable[str]) -> str:
+    """Return the rule name for an AMQP prefix, or "" if it is too long or would match one of the names `others`.
+
+    That happens through escaping: ``w1_`` is a prefix of ``w1_x40_host``, the broker's name for ``w1@host``.
+    """
+    padded = vhost.broker_name(f"{prefix}zzz")
+    escaped = padded.removesuffix("zzz")
+    return "" if escaped == padded or any(name.startswith(escaped) for name in others) else f"{escaped}*"
+
+
+def _may_alter_group(permission: Permission) -> bool:
+    """Return whether the user may delete and consume every queue that it can see through this permission.
+
+    Only then does `alter` on the group "amqp", which applies to all visible queues, allow nothing new.
+    """
+    if expand(permission.configure).is_everything and expand(permission.read).is_everything:
+        return True
+    return permission.configure == permission.read == permission.write and not matcher(permission.write)(
+        DEFAULT_EXCHANGE
+    )
+
+
+def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
+    """Return the function that derives a user's verifiers, or None if the user has no password.
+
+    Raises ValueError or InvalidArgument, whose message never contains the password or its hash.
+    """
+    if problem := user_name_problem(user.name):
+        raise ValueError(problem)
+    if not user.password_hash and not user.password:
+        return None
+    check_name(user.name, "")
+    if user.password_hash:
+        algorithm, password_hash = _decoded_hash(user)
+        is_default = rabbitmq_passwords.is_hash_of(algorithm, password_hash, _GUEST)
+        make = partial(rabbitmq_passwords.make_verifiers, algorithm, password_hash)
+    elif isinstance(user.password, str):
+        is_default, make = user.password == _GUEST, partial(make_verifiers, user.password)
+    else:
+        raise ValueError("the password must be a string")
+    if user.name == _GUEST and is_default:
+        raise ValueError("RabbitMQ accepts its default login only from localhost, and raftmq has no such limit")
+    return make
+
+
+def _decoded_hash(user: User) -> tuple[str, bytes]:
+    try:
+        password_hash = base64.b64decode(user.password_hash, validate=True)
+    except (ValueError, TypeError):
+        raise ValueError("the password hash must be in base64") from None
+    algorithm = _ALGORITHMS.get(len(password_hash), "")
+    named = str(user.hashing_algorithm or algorithm).lower().removeprefix("rabbit_password_hashing_")
+    if not algorithm or named != algorithm:
+        raise ValueError("the password hash must be a salted SHA-256, SHA-512 or MD5 hash, as hashing_algorithm says")
+    return algorithm, password_hash

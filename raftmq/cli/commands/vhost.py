@@ -1,0 +1,56 @@
+"""``raftmq vhost`` manages AMQP virtual hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client.virtual_hosts import VirtualHostDescription
+
+app = typer.Typer(help="Manage AMQP virtual hosts.", no_args_is_help=True)
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the virtual host.", show_default=False)]
+
+
+@app.command()
+@client_command
+async def create(target: Target, name: NameArgument) -> None:
+    """Create a virtual host, which is a separate namespace for queues and exchanges.
+
+    In other commands, ACLs and protocols, the queue 'orders' of the virtual host 'live' is called 'live~orders'.
+    """
+    async with target.client() as client:
+        await client.admin.create_virtual_host(name)
+    output.say(output.printable(f"created virtual host {name}"))
+
+
+@app.command("list")
+@client_command
+async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> None:
+    """List the virtual hosts, with the prefix of their topic and exchange names."""
+    async with target.look_up() as client:
+        found = await client.admin.list_virtual_hosts()
+
+    def row(vhost: VirtualHostDescription) -> tuple[object, ...]:
+        return output.printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges
+
+    columns = ("virtual host", "prefix", "#topics", "#exchanges")
+    output.show_list(found, columns, row, as_json=as_json, nothing="no virtual hosts")
+
+
+@app.command()
+@client_command
+async def delete(
+    target: Target,
+    name: NameArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also delete its durable queues, their messages, and its exchanges.")
+    ] = False,
+) -> None:
+    """Delete a virtual host with its transient queues, and close its connections. ACLs are kept."""
+    async with target.client() as client:
+        await client.admin.delete_virtual_host(name, force=force)
+    output.say(output.printable(f"deleted virtual host {name}"))

@@ -1,0 +1,101 @@
+"""Stores the AMQP virtual hosts in the cluster metadata, and validates requests that change them. It does no I/O.
+
+The default virtual host ``/`` always exists and is not stored. Every topic and exchange belongs to a virtual host that
+exists: it cannot be created in a missing one, and it is deleted in the same log entry as its virtual host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from raftmq.common.frozen import frozen
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, NAME_BYTES_MAX, VirtualHost, prefix_of
+from raftmq.core.metadata.immutable_maps import with_changes, without
+from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+VIRTUAL_HOSTS_MAX = 10_000
+
+
+@frozen
+class VirtualHostCreated:
+    """A virtual host was created. The image keeps this event as its record."""
+
+    name: str
+
+
+@frozen
+class VirtualHostDeleted:
+    """An empty virtual host was deleted."""
+
+    name: str
+
+
+VirtualHostEvent = VirtualHostCreated | VirtualHostDeleted
+VirtualHosts = Mapping[str, VirtualHostCreated]
+"""The virtual hosts other than ``/``, keyed by their prefix."""
+
+
+def replay_virtual_host(known: VirtualHosts, event: VirtualHostEvent) -> VirtualHosts:
+    """Apply an event and return the updated virtual hosts."""
+    prefix = VirtualHost(event.name).prefix
+    return with_changes(known, {prefix: event}) if isinstance(event, VirtualHostCreated) else without(known, [prefix])
+
+
+def find(image: MetadataImage, name: str) -> VirtualHost | None:
+    """Return the virtual host with this name, or None if the cluster does not have it."""
+    vhost = VirtualHost(name)
+    return (
+        vhost if vhost == DEFAULT_VHOST or image.virtual_hosts.get(vhost.prefix) == VirtualHostCreated(name) else None
+    )
+
+
+def of(image: MetadataImage, broker_name: str) -> VirtualHost:
+    """Return the virtual host that a topic or an exchange belongs to, with its original name."""
+    record = image.virtual_hosts.get(prefix_of(broker_name))
+    return VirtualHost.containing(broker_name) if record is None else VirtualHost(record.name)
+
+
+def listed(image: MetadataImage) -> list[VirtualHost]:
+    """Return ``/`` and then the other virtual hosts, sorted by name."""
+    return [DEFAULT_VHOST, *map(VirtualHost, sorted(record.name for record in image.virtual_hosts.values()))]
+
+
+def create(image: MetadataImage, name: str) -> list[VirtualHostCreated]:
+    """Create a virtual host. Returns no events if it exists.
+
+    Raises InvalidArgument, AlreadyExists if another virtual host has the same prefix, or PreconditionFailed if there
+    are too many.
+    """
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or not name.isprintable():
+        raise InvalidArgument(
+            f"the name of a virtual host must have 1 to {NAME_BYTES_MAX} bytes, and no control characters", field="name"
+        )
+    if find(image, name) is not None:
+        return []
+    if (other := image.virtual_hosts.get(prefix := VirtualHost(name).prefix)) is not None:
+        raise AlreadyExists(f"virtual host {other.name!r} already uses the prefix {prefix}", field="name")
+    if len(image.virtual_hosts) >= VIRTUAL_HOSTS_MAX:
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {VIRTUAL_HOSTS_MAX} virtual hosts: delete some first", field="name"
+        )
+    return [VirtualHostCreated(name)]
+
+
+def require_existing(image: MetadataImage, broker_name: str) -> None:
+    """Raise InvalidArgument if the name of a new topic or exchange has the prefix of no virtual host."""
+    prefix = prefix_of(broker_name)
+    if prefix and prefix not in image.virtual_hosts:
+        raise InvalidArgument(
+            f"a name with '~' must begin with the prefix of a virtual host, but none has the prefix {prefix}",
+            field="name",
+        )
+
+
+def require_same(source: str, destination: str, field: str) -> None:
+    """Raise InvalidArgument if messages would be routed into another virtual host. `destination` may be empty."""
+    if destination and prefix_of(destination) != prefix_of(source):
+        raise InvalidArgument(f"{destination[:100]!r} must be in the same virtual host as {source}", field=field)

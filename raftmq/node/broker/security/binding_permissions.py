@@ -1,0 +1,40 @@
+"""Decides whether a caller may change bindings without the usual permissions on the exchange and the destination."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.rules import Operation, Resource, is_denied, rights
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.v1.exchanges_pb2 import BindRequest
+
+
+def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
+    """Return whether the rules for the resource BINDING allow a Bind or Unbind request.
+
+    A deny rule for one of the usual permissions still wins. The destination is empty when the AMQP front end checks a
+    binding to the client's own transient queue.
+    """
+    if isinstance(request, BindRequest) and request.HasField("replaced"):
+        return False
+    rules, user, binding = image.rules, caller.name, request.binding
+    ends = (
+        (request.exchange, Operation.READ, Resource.EXCHANGE, Operation.ALTER),
+        (binding.topic, Operation.WRITE, Resource.TOPIC, Operation.WRITE),
+        (binding.exchange, Operation.WRITE, Resource.EXCHANGE, Operation.WRITE),
+    )
+    return all(
+        rights(rules, user, Resource.BINDING, name) & needed and not is_denied(rules, user, resource, name, usual)
+        for name, needed, resource, usual in ends
+        if name
+    )
+
+
+def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bool:
+    """Return whether a DeleteExchange request is not forced, or its caller may alter every exchange that can be bound
+    to the deleted one. Those are in the same virtual host.
+    """
+    wildcard = VirtualHost.containing(request.name).wildcard
+    return not request.force or bool(rights(image.rules, caller.name, Resource.EXCHANGE, wildcard) & Operation.ALTER)

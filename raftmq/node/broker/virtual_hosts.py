@@ -1,0 +1,68 @@
+"""The methods of the Admin service that create, list and delete AMQP virtual hosts."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.rules import Resource
+from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata import virtual_hosts
+from raftmq.core.metadata.features import VIRTUAL_HOSTS
+from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.v1 import admin_pb2
+
+
+class VirtualHostMethods:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
+        self._view = view
+        self._dispatcher = dispatcher
+
+    def entries(self) -> dict[str, MethodHandler]:
+        create, delete = (by_controller(handler, name="virtual host") for handler in (self.create, self.delete))
+        return {
+            "Admin.CreateVirtualHost": self._view.understood(create, VIRTUAL_HOSTS, lambda _: True),
+            "Admin.DeleteVirtualHost": self._view.understood(delete, VIRTUAL_HOSTS, lambda _: True),
+            "Admin.ListVirtualHosts": MethodHandler(self.list, reads=True),
+        }
+
+    async def create(
+        self, request: admin_pb2.CreateVirtualHostRequest, context: CallContext
+    ) -> admin_pb2.CreateVirtualHostResponse:
+        await self._view.decide(lambda image: virtual_hosts.create(image, request.name), context)
+        return admin_pb2.CreateVirtualHostResponse(header=self._view.controller_header())
+
+    async def delete(
+        self, request: admin_pb2.DeleteVirtualHostRequest, context: CallContext
+    ) -> admin_pb2.DeleteVirtualHostResponse:
+        await self._view.decide(lambda image: delete_virtual_host(image, request.name, force=request.force), context)
+        return admin_pb2.DeleteVirtualHostResponse(header=self._view.controller_header())
+
+    async def list(
+        self, _request: admin_pb2.ListVirtualHostsRequest, context: CallContext
+    ) -> admin_pb2.ListVirtualHostsResponse:
+        await self._view.until_replayed(context)
+        image, sees = self._view.controller.image, self._dispatcher.sees(context.caller)
+        topics = Counter(
+            prefix_of(name)
+            for name, topic in image.topics.items()
+            if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
+        )
+        exchanges = Counter(prefix_of(name) for name in image.exchanges if sees(Resource.EXCHANGE, name))
+        listed = [
+            admin_pb2.VirtualHost(
+                name=vhost.name, prefix=vhost.prefix, topics=topics[vhost.prefix], exchanges=exchanges[vhost.prefix]
+            )
+            for vhost in virtual_hosts.listed(image)
+            if sees(Resource.CLUSTER, "") or self._may_use(context.caller, vhost)
+        ]
+        return admin_pb2.ListVirtualHostsResponse(header=self._view.controller_header(), virtual_hosts=listed)
+
+    def _may_use(self, caller: Caller, vhost: VirtualHost) -> bool:
+        authorizer = self._dispatcher.authorizer
+        return authorizer is None or authorizer.permissions.may_use(caller, vhost)
