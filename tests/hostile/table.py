@@ -166,6 +166,14 @@ def quotas() -> Iterator[Row]:
 
 
 def topics() -> Iterator[Row]:
+    for what, name in (("no name", ""), ("a name with a newline", "a\nb"), ("256 bytes", "é" * 128)):
+        wanted = admin_pb2.CreateVirtualHostRequest(name=name)
+        yield row(f"{ADMIN}/CreateVirtualHost", what, wanted, "INVALID_ARGUMENT", "name")
+    for name, reason in (("/", "INVALID_ARGUMENT"), ("absent", "NOT_FOUND")):
+        yield row(f"{ADMIN}/DeleteVirtualHost", name, admin_pb2.DeleteVirtualHostRequest(name=name), reason, "name")
+    homeless = admin_pb2.CreateTopicRequest(name="absent~t")
+    yield row(f"{ADMIN}/CreateTopic", "in a missing virtual host", homeless, "INVALID_ARGUMENT", "name")
+
     def create(what: str, field: str, reason: str = "INVALID_ARGUMENT", **wish: Any) -> Row:
         return row(f"{ADMIN}/CreateTopic", what, admin_pb2.CreateTopicRequest(name="t", **wish), reason, field)
 

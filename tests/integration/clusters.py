@@ -104,6 +104,8 @@ async def _emptied(running: LocalCluster) -> bool:
                     await client.groups.delete(group.group)
             for exchange in await client.exchanges.list():
                 await client.exchanges.delete(exchange.name, force=True)
+            for vhost in (await client.admin.list_virtual_hosts())[1:]:
+                await client.admin.delete_virtual_host(vhost.name, force=True)
             for quota in await client.admin.list_quotas():
                 await client.admin.delete_quota(quota.client_id)
     except (RaftmqError, SupervisorError) as error:

@@ -246,10 +246,10 @@ async def test_a_burst_does_not_overflow_a_short_queue_whose_consumer_has_credit
             assert int((await consumer.delivery()).body) == number
 
 
-async def test_other_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:
+async def test_unknown_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:
     async with dialled(cluster.config.nodes[0].amqp_port) as client:
         refused = await rejection(client.open("guest", "guest", vhost="shop"))
-        assert (refused.code, "only the virtual host '/'" in refused.text) == (530, True)
+        assert (refused.code, "vhost shop not found" in refused.text) == (530, True)
 
 
 async def test_a_killed_leader_costs_no_message_and_doubles_none(cluster: LocalCluster) -> None:

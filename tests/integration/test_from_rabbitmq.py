@@ -81,13 +81,13 @@ async def test_an_import_makes_what_the_port_would(cluster: LocalCluster, comman
             await admin.admin.delete_topic(topic.name)
         for exchange in await admin.exchanges.list():
             await admin.exchanges.delete(exchange.name, force=True)
-    plain, counts = SHOP | {"policies": []}, {"queues": 3, "exchanges": 4, "bindings": 5}
-    assert (await imported(command, plain, "--dry-run"))["made"] == counts
+    plain, counts = SHOP | {"policies": []}, {"queues": 3, "exchanges": 4, "bindings": 5, "users": 0, "acls": 0}
+    assert (await imported(command, plain, "--vhost", "/", "--dry-run"))["made"] == counts | {"vhosts": 0}
     assert await everything(cluster) == ({}, {}, set())
-    assert (await imported(command, plain))["made"] == counts
+    assert (await imported(command, plain, "--vhost", "/"))["made"] == counts | {"vhosts": 0}
     assert await everything(cluster) == by_the_port
-    again = await imported(command, plain)
-    assert (again["present"], sum(again["made"].values())) == (counts, 0)
+    again = await imported(command, plain, "--vhost", "/")
+    assert (again["present"], sum(again["made"].values())) == (counts | {"vhosts": 1}, 0)
 
 
 async def test_policies_act_and_programs_declare_as_before(cluster: LocalCluster, command: Command) -> None:
@@ -137,8 +137,25 @@ async def test_an_import_goes_on_where_leaders_come_late(
             raise error
 
         monkeypatch.setattr(client.admin, "create_topics", late)
-        imported = await carry_out(client, plan_of(Definitions.model_validate(SHOP), "/"), dry_run=False)
+        imported = await carry_out(client, [plan_of(Definitions.model_validate(SHOP), "/")], (), dry_run=False)
         assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
+
+
+async def test_a_virtual_host_that_an_earlier_release_imported_gets_no_twin(
+    cluster: LocalCluster, command: Command
+) -> None:
+    shop = {"queues": [{"name": "orders", "vhost": "shop"}]}
+    assert (await imported(command, shop, "--into", "/"))["made"]["queues"] == 1
+    again = await command("rabbitmq", "import", "-", stdin=json.dumps(shop).encode())
+    assert (again.code, "--into /" in again.err) == (REFUSED, True)
+    assert (await imported(command, shop, "--into", "/"))["present"]["queues"] == 1
+    assert (await command("vhost", "create", "shop")).code == OK
+    assert (await imported(command, shop))["made"]["queues"] == 1
+    listed = (await command("vhost", "list", "--json")).out
+    assert "shop~" in listed
+    assert (await command("vhost", "delete", "shop")).code == REFUSED
+    assert (await command("vhost", "delete", "shop", "--force")).code == OK
+    assert [*(await everything(cluster))[0]] == ["orders"]
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ EXPECTED_EVENTS = {
     "retry by workers",
     "dead letter of amqp",
     "dead letter of sqs",
+    "dead letter in the virtual host",
 }
 
 

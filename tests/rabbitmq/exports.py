@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from typing import Any
 
 Part = dict[str, Any]
@@ -23,6 +25,19 @@ def binding(source: str, to: str, key: str = "", arguments: Part | None = None, 
 def policy(name: str, pattern: str, definition: Part, apply_to: str = "all", priority: int = 0) -> Part:
     named = {"vhost": "/", "name": name, "pattern": pattern}
     return named | {"apply-to": apply_to, "definition": definition, "priority": priority}
+
+
+def user(name: str, password: str, algorithm: str = "sha256") -> Part:
+    """Return a user with a password hash as RabbitMQ computes it, or with the password itself for "plain"."""
+    if algorithm == "plain":
+        return {"name": name, "password": password}
+    salt = b"\x90\x8d\xc6\x0a"
+    password_hash = base64.b64encode(salt + hashlib.new(algorithm, salt + password.encode()).digest()).decode()
+    return {"name": name, "password_hash": password_hash, "hashing_algorithm": f"rabbit_password_hashing_{algorithm}"}
+
+
+def permission(name: str, vhost: str = "/", configure: str = ".*", write: str = ".*", read: str = ".*") -> Part:
+    return {"user": name, "vhost": vhost, "configure": configure, "write": write, "read": read}
 
 
 SHOP: dict[str, Any] = {

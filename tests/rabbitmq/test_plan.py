@@ -87,7 +87,7 @@ def test_all_that_is_left_out_is_named() -> None:
         ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
         ("bindings", f"in -> odd ({'a.' * 200})"), ("keys of policies", "ha-mode='all' of ha"),
         ("keys of policies", "federation-upstream='up' of ha"), ("policies", "idle"), ("policies", "posix"),
-        ("shovel parameters", "dig"), ("users", "ann"), ("permissions", "ann"), ("virtual hosts", "staging"),
+        ("shovel parameters", "dig"),
     }  # fmt: skip
     assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish-dlx"}
     assert not plan.changed
@@ -108,8 +108,8 @@ def test_an_alternate_comes_first_and_a_circle_is_named() -> None:
 
 
 def test_one_virtual_host_is_taken_and_a_file_of_one_names_none() -> None:
-    assert [*planned("staging", **SHOP).queues] == ["trial"]
-    assert [*planned("staging", queues=[{"name": "jobs"}]).queues] == ["jobs"]
+    assert [*planned("staging", **SHOP).queues] == ["staging~trial"]
+    assert [*planned("staging", queues=[{"name": "jobs"}]).queues] == ["staging~jobs"]
 
 
 def test_a_header_without_a_value_fits_any() -> None:

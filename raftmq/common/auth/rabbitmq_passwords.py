@@ -25,7 +25,7 @@ _SCRAM = "SCRAM-SHA-256"
 SALT_BYTES = 4
 
 
-def make_verifiers(algorithm: str, password_hash: bytes) -> tuple[Verifier]:
+def make_verifiers(algorithm: str, password_hash: bytes) -> tuple[Verifier, ...]:
     """Derive the verifier of a decoded ``password_hash``. `algorithm` is "sha256", "sha512" or "md5".
 
     The verifier's salt begins with RabbitMQ's, which a login needs to compute the digest.

@@ -187,9 +187,8 @@ class Topology:
         )
         await session.require_audited(*_declare_permissions(topic.name, wanted))
         if "x-expires" in wanted.arguments and shared_queues.other_groups(self._cluster.image, topic, GROUP):
-            raise precondition_failed(
-                f"invalid arg 'x-expires' for {resource_name('queue', wanted.name, session.vhost)}: other protocols use this queue"
-            )
+            queue = resource_name("queue", wanted.name, session.vhost)
+            raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
         elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
         await self._known_everywhere()
@@ -212,9 +211,8 @@ class Topology:
         await session.require_audited(permission)
         topic = self._topic_without_group(queue.key)
         if topic is not None and shared_queues.other_groups(self._cluster.image, topic, GROUP):
-            raise precondition_failed(
-                f"cannot purge {resource_name('queue', name, session.vhost)}: only clients of other protocols consume it"
-            )
+            described = resource_name("queue", name, session.vhost)
+            raise precondition_failed(f"cannot purge {described}: only clients of other protocols consume it")
         await self._join(session, queue.key)
         return await session.audited(permission.method, permission.request, queue.purge())
 

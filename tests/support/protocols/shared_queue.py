@@ -6,6 +6,9 @@ redeclare their own protocol's queue.
 
 The property is that for each group, every acknowledged message was processed, dead-lettered, or removed on the request
 of that group's own protocol.
+
+A virtual host has a queue and a dead-letter queue of the same names, which its own AMQP clients use meanwhile. It must
+lose no message either, and no message may cross between the two.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_
 QUEUE = "orders"
 AMQP, SQS, WORKERS = GROUPS = ("amqp", "sqs", "workers")
 DEAD_LETTERS = {AMQP: "dead-amqp", SQS: "dead-sqs"}
+VHOST = "twin"
 LOAD_S = 10
 """How long clients publish and nodes fail, in virtual seconds."""
 DRAIN_S = 60
@@ -49,6 +53,8 @@ class History:
     """Each group's clients have asked to remove the messages that were sent before this time."""
     offsets: defaultdict[bytes, set[int]] = field(default_factory=lambda: defaultdict(set))
     events: Counter[str] = field(default_factory=Counter)
+    vhost_acknowledged: set[bytes] = field(default_factory=set)
+    vhost_finished: set[bytes] = field(default_factory=set)
 
     def missing(self) -> dict[str, list[bytes]]:
         """Return, for each group, the acknowledged messages that are unaccounted for."""
@@ -60,12 +66,15 @@ class History:
             ]
             for group in GROUPS
         }
+        missing[VHOST] = sorted(self.vhost_acknowledged - self.vhost_finished)
         return {group: bodies for group, bodies in missing.items() if bodies}
 
     def check(self) -> None:
         assert not self.missing(), f"acknowledged messages were lost: {self.missing()}"
         invented = set().union(*self.finished.values()) - self.sent_s.keys()
         assert not invented, f"nobody sent {invented}"
+        crossed = {body for body in self.vhost_finished if not body.startswith(VHOST.encode())}
+        assert not crossed, f"the virtual host received {crossed}"
         # No client sends a message twice. Only a standard SQS queue may store a send twice.
         doubled = [body for body, offsets in self.offsets.items() if len(offsets) > 1 and not body.startswith(b"sqs")]
         assert not doubled, f"stored twice: {doubled}"
@@ -83,8 +92,14 @@ class Scenario:
 
     async def run(self) -> None:
         await self._declare()
-        publishers = (self._publish_grpc, self._publish_kafka, self._publish_amqp, self._publish_sqs)
-        consumers = (self._consume_amqp, self._consume_amqp, self._consume_sqs, self._consume_grpc)
+        publishers = (
+            self._publish_grpc,
+            self._publish_kafka,
+            self._publish_amqp,
+            self._publish_sqs,
+            self._publish_vhost,
+        )
+        consumers = (self._consume_amqp, self._consume_amqp, self._consume_sqs, self._consume_grpc, self._consume_vhost)
         async with asyncio.TaskGroup() as tasks:
             publishing = [tasks.create_task(self._reconnecting(client)) for client in publishers]
             consuming = [tasks.create_task(self._reconnecting(client)) for client in consumers]
@@ -124,6 +139,10 @@ class Scenario:
         async with self._cluster.grpc() as client:
             settings = QueueSettings(lease_ms=2_000, attempts_max=0, backoff_first_ms=100, retention="delete_on_ack")
             await client.queues.set_group(QUEUE, WORKERS, settings)
+            await client.admin.create_virtual_host(VHOST)
+        async with self._cluster.amqp(3, VHOST) as amqp:
+            await amqp.declare(DEAD_LETTERS[AMQP])
+            await amqp.declare(QUEUE, x_dead_letter_exchange="", x_dead_letter_routing_key=DEAD_LETTERS[AMQP])
 
     async def _declare_amqp(self, node: int) -> None:
         async with self._cluster.amqp(node) as amqp:
@@ -240,6 +259,33 @@ class Scenario:
     def _dead_lettered(self, group: str, body: bytes) -> None:
         self.history.events[f"dead letter of {group}"] += body not in self.history.finished[group]
         self.history.finished[group].add(body)
+
+    # -- the virtual host ------------------------------------------------------------------------------------------------
+
+    async def _publish_vhost(self, node: int) -> None:
+        async with self._cluster.amqp(node, VHOST) as amqp:
+            while True:
+                body = f"{VHOST}-{next(self._numbers)}".encode()
+                await amqp.publish(QUEUE, body)
+                if amqp.refused:
+                    return
+                self.history.vhost_acknowledged.add(body)
+                await self._pause(1.5)
+
+    async def _consume_vhost(self, node: int) -> None:
+        """Consume the queue and its dead letters, and reject some messages of the queue."""
+        async with self._cluster.amqp(node, VHOST) as amqp:
+            await amqp.consume(QUEUE, prefetch=5)
+            dead_letters = await amqp.consume(DEAD_LETTERS[AMQP], prefetch=5)
+            while True:
+                message = await amqp.delivery()
+                is_dead = message.method.consumer_tag == dead_letters
+                if is_dead or self._rng.random() < 0.6:
+                    self.history.vhost_finished.add(message.body)
+                    self.history.events["dead letter in the virtual host"] += is_dead
+                    amqp.send(Basic.Ack(message.tag))
+                else:
+                    amqp.send(Basic.Reject(message.tag, requeue=False))
 
     # -- faults ------------------------------------------------------------------------------------------------------
 

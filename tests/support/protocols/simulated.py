@@ -87,10 +87,10 @@ class FrontEndCluster:
             streams[1].transport.abort()
 
     @asynccontextmanager
-    async def amqp(self, node: int) -> AsyncIterator[AmqpClient]:
+    async def amqp(self, node: int, vhost: str = "/") -> AsyncIterator[AmqpClient]:
         async with self._connected(node, "amqp_port") as streams:
             client = AmqpClient(*streams)
-            await client.open("guest", "guest")
+            await client.open("guest", "guest", vhost=vhost)
             yield client
 
     @asynccontextmanager

@@ -83,6 +83,12 @@ async def import_definitions(
             outcome = await carry_out(client, plans, new, dry_run=dry_run)
             await import_access(client, access, outcome, dry_run=dry_run)
     _show(*_remarks(found, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
+    if outcome.missing_vhosts:
+        raise CommandError(
+            f"the queues and exchanges of {output.plural(outcome.missing_vhosts, 'virtual host')} were not imported",
+            hint="remove the cause that is listed above, or import one into / with --vhost NAME --into /",
+            code=ExitCode.REFUSED,
+        )
     if outcome.conflicts:
         raise CommandError(
             "some queues or exchanges already exist with settings that differ from the file",
@@ -96,7 +102,8 @@ def _remarks(
 ) -> tuple[Remarks, Remarks]:
     """Collect what was skipped and what was changed. Names outside of "/" are followed by their virtual host."""
     left_out, changed = Remarks(), Remarks()
-    for part in (*plans, access):
+    parts: list[Plan | AccessPlan] = [*plans, access]
+    for part in parts:
         suffix = f" (in {part.vhost.name})" if isinstance(part, Plan) and part.vhost != DEFAULT_VHOST else ""
         for collected, remarks in ((left_out, part.left_out), (changed, part.changed)):
             for (what, why), names in remarks.items():

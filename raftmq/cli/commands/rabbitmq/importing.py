@@ -24,7 +24,16 @@ from raftmq.common.health.types import TopicDescription
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
 from raftmq.core.metadata.features import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
-from raftmq.errors import ClusterTooOld, Outcome, RaftmqError
+from raftmq.errors import (
+    AlreadyExists,
+    ClusterTooOld,
+    InvalidArgument,
+    Outcome,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftmqError,
+    Unimplemented,
+)
 from raftmq.protocols.amqp.declarations import (
     GROUP,
     Declaration,
@@ -51,6 +60,8 @@ class ImportResult:
     """Counts the objects that already existed and were given the settings of their policies."""
     present: Counter[str] = field(default_factory=Counter)
     conflicts: Remarks = field(default_factory=Remarks)
+    missing_vhosts: int = 0
+    """Counts the virtual hosts that have queues or exchanges in the file, but could not be created."""
 
 
 @frozen
@@ -88,8 +99,8 @@ class _Import:
         """The kind and name of each existing object that differs from its definition."""
 
     async def run(self, *, is_new_vhost: bool) -> None:
-        if is_new_vhost:
-            await self._do([partial(self._client.admin.create_virtual_host, self._plan.vhost.name)])
+        if is_new_vhost and not await self._create_vhost():
+            return
         (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
         known = self._existing.exchanges
         present = {key: known[key] for key in self._plan.exchanges if key in known}
@@ -97,6 +108,17 @@ class _Import:
         await self._queues(can_validate=not is_new_vhost)
         await self._exchanges(present)
         await self._bindings(present)
+
+    async def _create_vhost(self) -> bool:
+        """Create the virtual host. If that is not possible, report why and return False, so that others continue."""
+        plan = self._plan
+        try:
+            await self._do([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
+        except (AlreadyExists, InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
+            plan.left_out.add("virtual hosts", error.message, "everything")
+            self._outcome.missing_vhosts += bool(plan.queues or plan.exchanges)
+            return False
+        return True
 
     async def _do(self, changes: list[Change]) -> None:
         for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):

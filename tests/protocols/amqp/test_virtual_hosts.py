@@ -1,0 +1,149 @@
+"""Virtual hosts as separate namespaces, on a simulated cluster. Clients of one test use different nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+from pamqp.commands import Basic, Queue
+
+from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
+from raftmq.settings import QueueSettings
+from tests.protocols.amqp.client import rejection
+from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
+
+LIVE, TEST, REPLIES = "live", "/test é", "amq.rabbitmq.reply-to"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    async def create() -> None:
+        async with cluster.grpc() as client:
+            for name in (LIVE, TEST, LIVE, "/"):
+                await client.admin.create_virtual_host(name)
+
+    with front_end_cluster() as cluster:
+        cluster.run(create())
+        yield cluster
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_queues_exchanges_and_dead_letters_stay_in_their_virtual_host(cluster: FrontEndCluster, durable: bool) -> None:
+    work, dead, stray, shop, spare = (f"{name}@{durable}" for name in ("work", "dead", "stray", "shop", "spare"))
+    vhosts = ("/", LIVE, TEST)
+
+    async def scenario() -> None:
+        for vhost in vhosts:
+            async with cluster.amqp(1, vhost) as amqp:
+                await amqp.declare(work, lasts=durable, x_dead_letter_exchange="amq.direct")
+                await amqp.declare(dead, lasts=durable)
+                await amqp.declare(stray, lasts=durable)
+                await amqp.exchange(shop, arguments={"alternate-exchange": spare})
+                await amqp.exchange(spare, "fanout")
+                for queue, exchange in ((work, shop), (dead, "amq.direct"), (stray, spare)):
+                    await amqp.bind(queue, exchange, "key")
+        for vhost in vhosts:
+            async with cluster.amqp(2, vhost) as amqp:
+                await amqp.publish("key", vhost.encode(), exchange=shop)
+                await amqp.publish("unbound", vhost.encode(), exchange=shop)
+                await amqp.publish(stray, b"directly")
+        for vhost in vhosts:
+            async with cluster.amqp(3, vhost) as amqp:
+                message = await amqp.get(work, no_ack=False)
+                assert (message.body, message.method.exchange) == (vhost.encode(), shop)
+                amqp.send(Basic.Reject(message.tag, requeue=False))
+                await asyncio.sleep(5)  # virtual time
+                letter = await amqp.get(dead)
+                assert (letter.body, letter.properties.headers["x-death"][0]["queue"]) == (vhost.encode(), work)
+                assert await amqp.drain(stray) == [vhost.encode(), b"directly"]
+                assert await amqp.drain(work) == await amqp.drain(dead) == []
+
+    cluster.run(scenario())
+
+
+def test_replies_and_generated_names_do_not_cross(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1, LIVE) as caller, cluster.amqp(2, LIVE) as server, cluster.amqp(2) as outsider:
+            requests = (await server.declare(lasts=False, exclusive=True)).queue
+            assert requests.startswith("amq.gen-")
+            await caller.consume(REPLIES, no_ack=True)
+            await caller.publish(requests, b"question", reply_to=REPLIES)
+            reply_to = (await server.get(requests)).properties.reply_to
+            for name in (reply_to, f"live~{reply_to}", requests):
+                await outsider.publish(name, b"forged")
+                assert (await rejection(outsider.count(name))).code == 404
+            await server.publish(reply_to, b"answer")
+            assert (await caller.delivery()).body == b"answer"
+            assert await server.drain(requests) == []
+
+    cluster.run(scenario())
+
+
+def test_only_other_protocols_can_spell_the_prefix(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1, LIVE) as live, cluster.amqp(2) as default, cluster.grpc() as client:
+            await live.declare("jobs")
+            missing = await rejection(default.call(Queue.Declare(queue="live~jobs", passive=True)))
+            assert missing.text == "NOT_FOUND - no queue 'live~jobs' in vhost '/'"
+            assert (await rejection(live.count("none"))).text == "NOT_FOUND - no queue 'none' in vhost 'live'"
+            await default.declare("live~jobs")
+            await default.publish("live~jobs", b"stays in /")
+            async with client.producer("live~jobs") as producer:
+                await producer.send(b"from grpc")
+            assert await live.drain("jobs") == [b"from grpc"]
+
+            await client.exchanges.declare("outer", "fanout")
+            for crossing in (
+                client.exchanges.bind("outer", topic="live~jobs"),
+                client.exchanges.declare("live~inner", "fanout", alternate="outer"),
+                client.queues.set_group("live~jobs", "workers", QueueSettings(dead_letter_exchange="outer")),
+            ):
+                with pytest.raises(InvalidArgument, match="same virtual host"):
+                    await crossing
+            with pytest.raises(AlreadyExists, match="already uses the prefix"):
+                await client.admin.create_virtual_host("_x2f_test_x20__xe9_")
+
+    cluster.run(scenario())
+
+
+def test_dead_letters_move_back_within_their_virtual_host(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1, LIVE) as live, cluster.grpc() as client:
+            await live.declare("failed jobs")
+            await live.declare("tasks", x_dead_letter_exchange="", x_dead_letter_routing_key="failed jobs")
+            await live.publish("tasks", b"again")
+            live.send(Basic.Reject((await live.get("tasks", no_ack=False)).tag, requeue=False))
+            await asyncio.sleep(5)  # virtual time
+            await client.queues.move_back("live~failed_x20_jobs", "amqp")
+            assert await live.drain("tasks") == [b"again"]
+
+    cluster.run(scenario())
+
+
+def test_deleting_a_virtual_host_removes_its_contents_and_connections(cluster: FrontEndCluster) -> None:
+    async def connect(vhost: str) -> None:
+        async with cluster.amqp(3, vhost):
+            pass
+
+    async def scenario() -> None:
+        async with cluster.grpc() as client:
+            await client.admin.create_virtual_host("brief")
+            async with cluster.amqp(2, "brief") as amqp:
+                await amqp.declare("kept")
+                await amqp.declare("loose", lasts=False)
+                await amqp.bind("kept", "amq.topic", "#")
+                listed = (await client.queues.list_temporary("loose")).queues
+                assert [(queue.name, queue.vhost) for queue in listed] == [("loose", "brief")]
+                with pytest.raises(PreconditionFailed, match="not empty"):
+                    await client.admin.delete_virtual_host("brief")
+                await client.admin.delete_virtual_host("brief", force=True)
+                assert (await rejection(amqp.delivery())).code == 320
+            assert (await rejection(connect("brief"))).code == 530
+            await client.admin.create_virtual_host("brief")
+            async with cluster.amqp(2, "brief") as amqp:
+                assert [(await rejection(amqp.count(name))).code for name in ("kept", "loose")] == [404, 404]
+            found = {one.name: (one.topics, one.exchanges) for one in await client.admin.list_virtual_hosts()}
+            assert ([*found], found["brief"]) == (["/", TEST, "brief", LIVE], (0, 0))
+
+    cluster.run(scenario())
