@@ -28,6 +28,12 @@ def cluster() -> Iterator[FrontEndCluster]:
         yield cluster
 
 
+@pytest.fixture(autouse=True)
+def any_queue_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let pamqp send a tilde in a name, as other clients do."""
+    monkeypatch.setattr(Queue.Declare, "validate", lambda _: None)
+
+
 @pytest.mark.parametrize("durable", [True, False])
 def test_queues_exchanges_and_dead_letters_stay_in_their_virtual_host(cluster: FrontEndCluster, durable: bool) -> None:
     work, dead, stray, shop, spare = (f"{name}@{durable}" for name in ("work", "dead", "stray", "shop", "spare"))

@@ -32,6 +32,7 @@ from raftmq.core.metadata.users import (
     UserDeleted,
     UserSet,
 )
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, registered, replica
@@ -98,5 +99,8 @@ HISTORY: list[Event] = [
     UserDeleted("bob"),
     events.TopicDeleted(1),
     created(3, "orders", 6, partitions=1),
+    VirtualHostCreated("/eu"),
+    VirtualHostCreated("brief"),
+    VirtualHostDeleted("brief"),
 ]
 """Every kind of event. Between them, they set every field of the image and of its records."""

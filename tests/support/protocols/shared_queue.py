@@ -260,7 +260,7 @@ class Scenario:
         self.history.events[f"dead letter of {group}"] += body not in self.history.finished[group]
         self.history.finished[group].add(body)
 
-    # -- the virtual host ------------------------------------------------------------------------------------------------
+    # -- the virtual host ----------------------------------------------------------------------------------------------
 
     async def _publish_vhost(self, node: int) -> None:
         async with self._cluster.amqp(node, VHOST) as amqp:
