@@ -97,10 +97,10 @@ HISTORY: list[Event] = [
     RulesSet((Rule("ada", Resource.GROUP, "work*"), Rule("bob", Resource.CLUSTER, "*", 1))),
     RulesSet((Rule("bob", Resource.CLUSTER, "*"),)),
     UserDeleted("bob"),
-    events.TopicDeleted(1),
-    created(3, "orders", 6, partitions=1),
     VirtualHostCreated("/eu"),
     VirtualHostCreated("brief"),
     VirtualHostDeleted("brief"),
+    events.TopicDeleted(1),
+    created(3, "orders", 6, partitions=1),
 ]
 """Every kind of event. Between them, they set every field of the image and of its records."""
