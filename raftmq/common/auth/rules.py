@@ -127,7 +127,13 @@ class UserRules:
         shortest = 0  # The name of a group may contain the separator, but has no virtual host.
         if resource is not Resource.GROUP:
             shortest = name.find(VHOST_SEPARATOR) + 1
-            if not shortest and name != ANY_NAME and (rule := self.by_name.get((resource, DEFAULT_VHOST_NAMES))):
+            may_have_rule = len(VHOST_SEPARATOR) in self.prefix_lengths
+            if (
+                may_have_rule
+                and not shortest
+                and name != ANY_NAME
+                and (rule := self.by_name.get((resource, DEFAULT_VHOST_NAMES)))
+            ):
                 yield rule
         for length in self.prefix_lengths:
             fits = not length or shortest <= length <= len(name)

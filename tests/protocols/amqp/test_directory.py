@@ -36,9 +36,8 @@ def change(directory: Directory, rng: Random) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_copy_is_always_the_original_of_some_moment_and_never_goes_back(seed: int) -> None:
     """Calls are lost, come twice, and overtake each other."""
-    rng, original, copy = Random(seed), Directory(THERE), Directory(HERE)
     changed: list = []
-    original.on_own = changed.append
+    rng, original, copy = Random(seed), Directory(THERE, on_own=changed.append), Directory(HERE)
     moments, calls, since, newest = {0: {}}, [], None, 0
     for _ in range(200):
         for _ in range(rng.randrange(3)):
