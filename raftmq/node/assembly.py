@@ -218,9 +218,7 @@ class NodeCore(ReplicaEvents):
             self._name_of_queue,
         )
         self.queues = LocalQueues(local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes)
-        self._queue_maintenance = QueueMaintenance(
-            self.queues, replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
-        )
+        self._queue_maintenance = QueueMaintenance(self.queues, replicas, self._queue_groups, limits.queue_held_bytes)
 
         # Controller: the cluster's metadata, its nodes, and the operations that move replicas.
         controller = self.controller = Controller(cluster, formation.cluster_id, local_partitions, forward)
@@ -620,11 +618,6 @@ class NodeCore(ReplicaEvents):
         if found is None or not self.controller.is_current():
             return None
         return TopicGroups(self.controller.queue_groups.of(found[0].topic_id), image.next_queue_group_id)
-
-    def _partitions_with_queues(self) -> list[GroupId]:
-        image = self.controller.image
-        topics = map(image.topic_by_id, image.queue_groups_by_topic)
-        return [partition.group for topic in topics if topic is not None for partition in topic.partitions]
 
     def _adopt(self, image: MetadataImage) -> None:
         self._unused.follow(self._image, image)

@@ -42,11 +42,12 @@ def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> b
         since is not None
         and log_tick - machine.log_tick >= max(UNRECORDED_MIN_MS, machine.log_tick - since)
         and machine.applied_index == replica.node.last_index
-        and _has_timers(machine)
+        and has_timers(machine)
     )
 
 
-def _has_timers(machine: AnyMachine) -> bool:
+def has_timers(machine: AnyMachine) -> bool:
+    """Return whether the state machine waits for a moment on the log's clock."""
     match machine:
         case PartitionMachine():
             return machine.queues.due().log_tick is not None or len(machine.message_ids) > 0

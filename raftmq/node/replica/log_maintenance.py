@@ -42,8 +42,9 @@ from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
 from raftmq.node.interfaces import WriteOp
-from raftmq.node.replica.clock_checkpoints import is_checkpoint_due, tick_draft
+from raftmq.node.replica.clock_checkpoints import has_timers, is_checkpoint_due, tick_draft
 from raftmq.node.replica.compaction.policy import Compaction, Compactor
+from raftmq.node.replica.deadlines import Deadlines
 from raftmq.node.replica.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
@@ -137,8 +138,8 @@ class LogMaintenance:
         self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
     ) -> None:
         self._retention: dict[GroupId, Retention] = {}
-        self.queued: set[GroupId] = set()
-        """Partitions on this node that may have queues."""
+        self.changed_queues: set[GroupId] = set()
+        """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
@@ -162,6 +163,9 @@ class LogMaintenance:
         self._unset: set[GroupId] = set()
         """Partitions whose deduplication window may differ from the configured one."""
         self._unflushed: set[GroupId] = set()
+        self._changed: set[GroupId] = set()
+        """Groups whose log, settings or leader may have changed since the last check for records to remove."""
+        self._deadlines = Deadlines()
         self._trimming: set[GroupId] = set()
         """Partitions with a trim that was proposed here, and is not decided yet."""
         self._next_flush = self._next_trim = self._next_windows = now
@@ -176,6 +180,7 @@ class LogMaintenance:
         compaction. Partitions that are not listed keep all records and remember no ids."""
         self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
         self.compactor.settings = dict(compaction or {})
+        self._changed.update(self._hosted)
         self._removes_acked.update(retention)
         self._removes_acked.difference_update(self.compactor.settings)
 
@@ -183,6 +188,7 @@ class LogMaintenance:
         self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
     ) -> None:
         """Apply settings like ``apply_settings``, but to one partition only."""
+        self._changed.add(group_id)
         _put(self._retention, group_id, retention)
         _put(self._windows, group_id, window)
         _put(self.compactor.settings, group_id, compaction)
@@ -201,14 +207,11 @@ class LogMaintenance:
     def progressed(self, replica: Replica) -> None:
         """Schedule a flush if the replica's state machine is ahead of its stored state."""
         machine = replica.machine
+        self._changed.add(replica.id)
         if machine.applied_index != replica.flushed:
             self._unflushed.add(replica.id)
         if isinstance(machine, PartitionMachine) and machine.queues:
-            self.queued.add(replica.id)
-
-    def has_no_queues(self, group_id: GroupId) -> None:
-        """Record that the partition has no queue groups, until an entry creates one."""
-        self.queued.discard(group_id)
+            self.changed_queues.add(replica.id)
 
     def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
         """Set the callback that runs before a partition is trimmed below an offset. It copies the records that queue
@@ -217,11 +220,12 @@ class LogMaintenance:
 
     def leads(self, group_id: GroupId) -> None:
         """Record that this node has begun to lead the group."""
+        self._changed.add(group_id)
         if group_id in self._windows:
             self._unset.add(group_id)
 
     def dropped(self, group_id: GroupId) -> None:
-        for known in (self._unflushed, self._unset, self.queued):
+        for known in (self._unflushed, self._unset, self.changed_queues):
             known.discard(group_id)
         self._prepared.pop(group_id, None)
         self.tails.forget(group_id)
@@ -235,6 +239,7 @@ class LogMaintenance:
         reclaim_bytes: int | None = None,
     ) -> None:
         """Override the defaults, which take too long for tests and simulations. See ``plan_trim``."""
+        self._changed.update(self._hosted)
         self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
         self._waited_for = self._waited_for if waited_for is None else waited_for
         self._held_bytes_max = self._held_bytes_max if held_bytes_max is None else held_bytes_max
@@ -282,13 +287,42 @@ class LogMaintenance:
 
     def _trim(self, now: Tick, wall_ms: int) -> list[GroupId]:
         self._next_trim = turn_after(now, self._trim_interval)
-        return [
-            group_id
-            for group_id, group in sorted(item for item in self._hosted.items() if item[1].leadership is not None)
-            if self._propose(group, self._retention.get(group_id), now, wall_ms)
-            or self._compact(group, now, wall_ms)
-            or self.checkpoint_clock(group, now, wall_ms)
-        ]
+        changed, self._changed = self._changed, set()
+        proposed: list[GroupId] = []
+        for group_id in sorted(changed.union(self._deadlines.take_due(now, wall_ms))):
+            group = self._hosted.get(group_id)
+            if group is None or group.leadership is None:
+                continue
+            if (
+                self._propose(group, self._retention.get(group_id), now, wall_ms)
+                or self._compact(group, now, wall_ms)
+                or self.checkpoint_clock(group, now, wall_ms)
+            ):
+                proposed.append(group_id)
+            self._deadlines.set(group, self._idle_for_ms(group, now, wall_ms), now, wall_ms)
+        return proposed
+
+    def _idle_for_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
+        """Return for how long a leader will have nothing to propose unless its log or its settings change, or None if
+        there is no limit. Return 0 if that also depends on something else, such as followers or consumer groups."""
+        machine, extents, group_id = replica.machine, replica.extents, replica.id
+        queues = machine.queues if isinstance(machine, PartitionMachine) else None
+        if not replica.can_serve() or group_id in self.compactor.settings or has_timers(machine):
+            return 0
+        if queues and queues.keeps_for_all():
+            return 0
+        retention = self._in_force(replica, self._retention.get(group_id), now)
+        if retention is None:
+            return None
+        wall_ms = replica.stamp(now, wall_ms)[1]
+        if gone := _expired(extents, retention, machine.log_start_offset, wall_ms):
+            has_records = extents[gone - 1].next_offset > machine.log_start_offset
+            if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes:
+                return 0
+        if gone == len(extents) or not retention.age_ms:
+            return None
+        left_ms = retention.age_ms - extents.age_ms(extents[gone], wall_ms)
+        return left_ms if left_ms > 0 else None  # otherwise a queue group keeps these records
 
     def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
         """Propose an entry that advances an idle log's clock if one is due (``clock_checkpoints``), and return whether
@@ -314,9 +348,9 @@ class LogMaintenance:
         stamp = replica.stamp(now, wall_ms)
         return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self._held_bytes_max)
 
-    def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
-        if replica.id in self._trimming or not replica.can_serve():
-            return False
+    def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
+        """Combine a topic's retention with what its queue groups have finished or still need. Return None if nothing is
+        to be removed."""
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.done_below(replica.id, now)
         if done_below is not None:
@@ -330,10 +364,16 @@ class LogMaintenance:
             )
         elif retention is not None and queues:
             retention = replace(retention, kept_from=self.consumed_positions.kept_from(replica.id, now))
+        if retention is None and replica.machine.log_start_offset:
+            return Retention()  # records were deleted, and their entries kept for a replica that was behind
+        return retention
+
+    def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
+        if replica.id in self._trimming or not replica.can_serve():
+            return False
+        retention = self._in_force(replica, retention, now)
         if retention is None:
-            if not replica.machine.log_start_offset:
-                return False
-            retention = Retention()  # records were deleted, and their entries kept for a replica that was behind
+            return False
         stamp = replica.stamp(now, wall_ms)
         command = plan_trim(
             replica.extents,
@@ -347,8 +387,8 @@ class LogMaintenance:
         )
         if command is None:
             return False
-        if queues:
-            command = self._released(replica.id, queues, command, replica.machine.log_start_offset)
+        if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
+            command = self._released(replica.id, replica.machine.queues, command, replica.machine.log_start_offset)
             if command is None:
                 return False
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
-from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.registry import Collector, CollectorRegistry
+from prometheus_client.registry import CollectorRegistry
 
 from raftmq.common.auth.callers import ANONYMOUS, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
@@ -21,6 +20,7 @@ from raftmq.node.net.listener import MakeContext
 from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
+from raftmq.server.observe.exposition import render
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
 from raftmq.server.observe.metric_collector import collect
@@ -137,20 +137,7 @@ class Pages:
 
     def _render(self, readings: Readings) -> bytes:
         _disk(readings, self._observed.config.data_directory)
-        return generate_latest(_Scrape(readings, self._own))
-
-
-class _Scrape(CollectorRegistry):
-    """One Prometheus scrape: the node's metrics, and the standard process metrics of the Prometheus client library."""
-
-    def __init__(self, readings: Readings, own: Collector) -> None:
-        super().__init__()
-        self._readings = readings
-        self._process = own
-
-    def collect(self) -> Iterator[Family]:
-        yield from self._readings.families()
-        yield from self._process.collect()
+        return render(readings) + generate_latest(self._own)
 
 
 async def _console_is_off(_request: web.Request) -> web.Response:

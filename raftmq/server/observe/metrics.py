@@ -6,13 +6,10 @@ Counters start with the process. Only a partition's leader reports its metrics, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from functools import partial
-from typing import Any
-
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-from prometheus_client.metrics_core import Metric as Family
 
 from raftmq.common.frozen import frozen
 from raftmq.common.histogram import Spread
@@ -316,44 +313,26 @@ INBOUND_STALE = _counter("inbound_stale_messages_total", "Messages dropped becau
 CATALOGUE: tuple[Metric, ...] = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
 """All metrics, in the order above. A node also has Prometheus's own ``process_*`` and ``python_gc_*``."""
 
-_FAMILIES = {
-    Kind.COUNTER: CounterMetricFamily,
-    Kind.GAUGE: GaugeMetricFamily,
-    Kind.HISTOGRAM: HistogramMetricFamily,
-}
+Series = tuple[tuple[object, ...], float | Spread]
+"""The label values and the value of one time series."""
 
 
 class Readings:
     """Values of metrics at one moment. They are filled in on the event loop, and may be rendered on any thread."""
 
     def __init__(self) -> None:
-        self._values: dict[Metric, list[tuple[list[str], float | Spread]]] = {}
+        self._series: defaultdict[str, list[Series]] = defaultdict(list)
 
     def put(self, metric: Metric, value: float | Spread, *labels: object) -> None:
         """Record a value, with `labels` in the order of ``metric.labels``. The value of a histogram is a `Spread`."""
         assert isinstance(value, Spread) == (metric.kind is Kind.HISTOGRAM), metric.name
         assert len(labels) == len(metric.labels), metric.name
-        self._values.setdefault(metric, []).append(([str(label) for label in labels], value))
+        self._series[metric.name].append((labels, value))
 
-    def families(self) -> Iterator[Family]:
-        """Return the metrics for Prometheus's exposition, in the order of ``CATALOGUE``. A metric without a value is
-        left out."""
-        for metric in CATALOGUE:
-            if metric in self._values:
-                family: Any = _FAMILIES[metric.kind](metric.name, metric.help, labels=metric.labels)
-                for labels, value in self._values[metric]:
-                    if isinstance(value, Spread):
-                        family.add_metric(labels, _buckets(value), value.total)
-                    else:
-                        family.add_metric(labels, value)
-                yield family
+    def put_all(self, metric: Metric, series: Iterable[Series]) -> None:
+        """Record many values of one metric. This is much faster than calling ``put`` for each."""
+        self._series[metric.name].extend(series)
 
-
-def _buckets(spread: Spread) -> list[tuple[str, float]]:
-    """Return the cumulative buckets that Prometheus expects."""
-    buckets = []
-    count = 0
-    for bound, more in zip([*map(str, spread.bounds), "+Inf"], spread.counts, strict=True):
-        count += more
-        buckets.append((bound, float(count)))
-    return buckets
+    def __iter__(self) -> Iterator[tuple[Metric, Sequence[Series]]]:
+        """Yield each metric that has a value with its series, in the order of ``CATALOGUE``."""
+        return ((metric, series) for metric in CATALOGUE if (series := self._series.get(metric.name)))

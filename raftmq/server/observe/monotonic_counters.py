@@ -5,21 +5,22 @@ Prometheus treats a decrease as a counter reset, and would count the whole remai
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import add, itemgetter, sub
 
 from raftmq.common.ids import GroupId, LogIndex, QueueId, Term
 from raftmq.core.partition.queues.group import QueueCounter as Tally
 from raftmq.node.replica.replica import Replica
 
 OUTCOMES = tuple(counter for counter in Tally if counter not in (Tally.DELIVERED, Tally.HIDDEN))
+_outcomes_of = itemgetter(*OUTCOMES)
 
 Place = tuple[str, str]
 """A topic and the name of one of its queue groups."""
 _Reading = tuple[Term, Mapping[QueueId, Sequence[int]]]
-"""The term of a partition's leader, and what each queue group of the partition had counted then."""
-_NOTHING = (0,) * len(Tally)
+"""The term of a partition's leader, and the `OUTCOMES` that each queue group of the partition had counted then."""
+_NOTHING = (0,) * len(OUTCOMES)
 
 
 class Sum:
@@ -46,7 +47,7 @@ class Outcomes:
     """
 
     def __init__(self) -> None:
-        self._sums: dict[Place, Counter[Tally]] = {}
+        self._sums: dict[Place, Sequence[int]] = {}
         self._last: dict[GroupId, _Reading] = {}
         self._now: dict[GroupId, _Reading] = {}
 
@@ -56,16 +57,18 @@ class Outcomes:
         term = replica.node.term
         last_term, last = self._last.get(replica.id, (None, {}))
         # If this is the log's first leader term, all of its counts arose under this leader.
-        is_known = term in (last_term, replica.node.term_at(LogIndex(1)))
-        for queue, (name, counted) in queues.items():
+        is_known = term == last_term or term == replica.node.term_at(LogIndex(1))
+        now = {}
+        for queue, (name, counters) in queues.items():
+            counted = now[queue] = _outcomes_of(counters)
             before = last.get(queue, _NOTHING) if is_known else counted
-            sums = self._sums.setdefault(name, Counter())
-            for outcome in OUTCOMES:
-                sums[outcome] += counted[outcome] - before[outcome]
-        self._now[replica.id] = term, {queue: tuple(counted) for queue, (_, counted) in queues.items()}
+            sums = self._sums.setdefault(name, _NOTHING)
+            if counted != before:
+                self._sums[name] = tuple(map(add, sums, map(sub, counted, before)))
+        self._now[replica.id] = term, now
 
-    def totals(self, places: Collection[Place]) -> Mapping[Place, Counter[Tally]]:
-        """Finish a scrape in which all partitions led by this node were read, and return the total of each outcome.
+    def totals(self, places: Collection[Place]) -> Mapping[Place, Sequence[int]]:
+        """Finish a scrape in which all partitions led by this node were read, and return the totals of `OUTCOMES`.
 
         `places` has the queue groups that still exist.
         """

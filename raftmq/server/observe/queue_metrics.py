@@ -3,24 +3,40 @@
 from __future__ import annotations
 
 from collections import Counter
+from operator import add
+from typing import NamedTuple
 
 import structlog
 
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.invariants import check_numbers
 from raftmq.node.assembly import NodeCore
 from raftmq.node.replica.queues.queue_leader import log_tick_now
 from raftmq.node.replica.replica import Replica
 from raftmq.server.observe import metrics
 from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.monotonic_counters import Outcomes, Place
+from raftmq.server.observe.monotonic_counters import OUTCOMES, Outcomes, Place
 
 _log = structlog.get_logger(__name__)
 
-STATES = ("ready", "waiting", "leased", "delayed", "parked")
-Sums = Counter[tuple[str, ...]]
-"""Totals, keyed by the label values of a metric."""
+STATES = ("ready", "waiting", "leased", "delayed", "parked", "done", "unseen")
+_OUTCOME_LABELS = tuple(outcome.name.lower() for outcome in OUTCOMES)
+
+
+class Levels(NamedTuple):
+    """The gauges of a queue group in one partition, or their sums. The first fields are the records in `STATES`."""
+
+    ready: int
+    waiting: int
+    leased: int
+    delayed: int
+    parked: int
+    done: int
+    unseen: int
+    offsets: int
+    open_breakers: int
+    trying_breakers: int
 
 
 def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
@@ -28,14 +44,13 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     entries, so that a group's numbers are consistent. It costs microseconds for each group of a replica, however many
     records the group has."""
     image, held = node_core.controller.image, 0
-    records, offsets, breakers, violations = Sums(), Sums(), Sums(), Counter[Place]()
+    sums, violations = dict[Place, Levels](), Counter[Place]()
     for group_id, replica in node_core.replicas.groups.items():
         machine = replica.machine
         if not isinstance(machine, PartitionMachine) or not machine.queues or group_id not in image.groups:
             continue
         topic, is_led = image.groups[group_id][0], replica.is_leader
         held += machine.queues.held.bytes if is_led else 0
-        log_tick = log_tick_now(replica, machine, node_core.queues.clock) if is_led else 0
         counted = {}
         for queue_id, group in machine.queues.groups.items():
             known = image.queue_groups.get(queue_id)
@@ -46,37 +61,39 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
             violations[labels] += _is_violated(replica, group, known.name)
             if is_led:
                 hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
-                _count(records, offsets, labels, machine, group, hidden)
-                breakers[(*labels, "open")] += group.breaker_until > log_tick
-                breakers[(*labels, "trying")] += 0 < group.breaker_until <= log_tick
+                log_tick = log_tick_now(replica, machine, node_core.queues.clock) if group.breaker_until else 0
+                levels = levels_of(group, machine.next_offset - group.frontier - hidden, log_tick)
+                sums[labels] = Levels(*map(add, sums[labels], levels)) if labels in sums else levels
         if replica.can_serve():
             outcomes.read(replica, counted)
     readings.put(metrics.QUEUE_HELD, held)
-    for sums, metric in (
-        (records, metrics.QUEUE_RECORDS),
-        (offsets, metrics.QUEUE_OFFSETS),
-        (breakers, metrics.QUEUE_BREAKERS),
-        (violations, metrics.QUEUE_VIOLATIONS),
-    ):
-        for names, count in sorted(sums.items()):
-            readings.put(metric, count, *names)
-    for labels, totals in sorted(outcomes.totals(violations).items()):
-        for outcome, count in totals.items():
-            readings.put(metrics.QUEUE_SETTLED, count, *labels, outcome.name.lower())
+    readings.put_all(metrics.QUEUE_VIOLATIONS, sorted(violations.items()))
+    for (topic, name), levels in sorted(sums.items()):
+        labelled = [(topic, name, state) for state in STATES]
+        readings.put_all(metrics.QUEUE_RECORDS, zip(labelled, levels, strict=False))
+        readings.put(metrics.QUEUE_OFFSETS, levels.offsets, topic, name)
+        readings.put(metrics.QUEUE_BREAKERS, levels.open_breakers, topic, name, "open")
+        readings.put(metrics.QUEUE_BREAKERS, levels.trying_breakers, topic, name, "trying")
+    for (topic, name), totals in sorted(outcomes.totals(violations).items()):
+        labelled = [(topic, name, outcome) for outcome in _OUTCOME_LABELS]
+        readings.put_all(metrics.QUEUE_SETTLED, zip(labelled, totals, strict=True))
 
 
-def _count(
-    records: Sums, offsets: Sums, place: Place, machine: PartitionMachine, group: QueueGroup, hidden: int = 0
-) -> None:
-    """Add a queue group's record counts to the sums. `hidden` is the number of transaction markers and aborted records
-    that the group has not reached yet."""
-    counts = GroupCounts.of(group)
-    unseen = machine.next_offset - counts.frontier - hidden
-    for state in STATES:
-        records[(*place, state)] += getattr(counts, state)
-    records[(*place, "done")] += counts.done
-    records[(*place, "unseen")] += unseen
-    offsets[place] += counts.frontier + unseen - counts.start - counts.counters[QueueCounter.HIDDEN]
+def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
+    """Read the gauges of a queue group. `unseen` is the number of messages that the group has not reached yet."""
+    hidden, until = group.counters[QueueCounter.HIDDEN], group.breaker_until
+    return Levels(
+        ready=group.ready,
+        waiting=len(group.waiting),
+        leased=group.leases.outstanding,
+        delayed=len(group.delayed),
+        parked=len(group.parked.offsets),
+        done=group.closed - hidden,
+        unseen=unseen,
+        offsets=group.frontier + unseen - group.start - hidden,
+        open_breakers=until > log_tick,
+        trying_breakers=0 < until <= log_tick,
+    )
 
 
 def _is_violated(replica: Replica, group: QueueGroup, name: str) -> bool:

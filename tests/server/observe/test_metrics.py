@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import re
+from random import Random
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.parser import text_string_to_metric_families
 
 from raftmq.common.histogram import Histogram
 from raftmq.server.observe import metrics
+from raftmq.server.observe.exposition import render
 from raftmq.server.observe.metrics import CATALOGUE, Kind, Metric, Readings
+from tests.support.observe.scraping import families
 
 UNITS_NOT_BASE = ("milliseconds", "ms", "us", "minutes", "kilobytes", "kib", "mb", "percent")
 RESERVED_LABELS = {"le", "quantile", "job", "instance", "__name__"}
@@ -73,18 +79,30 @@ def test_names_are_given_once() -> None:
     assert len(set(names)) == len(names) > 50
 
 
-class Fixed(CollectorRegistry):
-    def __init__(self, readings: Readings) -> None:
-        super().__init__()
-        self._readings = readings
-
-    def collect(self) -> list[Family]:
-        return list(self._readings.families())
-
-
 def parsed(readings: Readings) -> dict[str, Family]:
-    text = generate_latest(Fixed(readings)).decode()
-    return {family.name: family for family in text_string_to_metric_families(text)}
+    return {family.name: family for family in families(readings)}
+
+
+def test_the_text_is_the_same_as_that_of_the_prometheus_library() -> None:
+    rng, readings, expected = Random(1), Readings(), list[Family]()
+    texts = ["", "orders", 'a"b', "a\\", "\\n", "a\nb", "{0}", "%s", "é😀", 1, True, 0, "1"]
+    numbers = [0, 1, True, -1, 0.25, 1e-9, 1_234_567, 2**63, 1e300, math.inf, -math.inf, math.nan]
+    kinds: Any = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
+    for metric in CATALOGUE:
+        family = kinds[metric.kind.value](metric.name, metric.help, labels=metric.labels)
+        expected.append(family)
+        for _ in range(5):
+            labels, value = rng.choices(texts, k=len(metric.labels)), rng.choice(numbers)
+            if metric.kind is Kind.HISTOGRAM:
+                histogram = Histogram((0.1, 1))
+                histogram.add(0.5)
+                readings.put(metric, histogram.spread(), *labels)
+                family.add_metric([*map(str, labels)], [("0.1", 0), ("1", 1), ("+Inf", 1)], 0.5)
+            else:
+                readings.put(metric, value, *labels)
+                family.add_metric([*map(str, labels)], value)
+    collector: Any = SimpleNamespace(collect=lambda: expected)
+    assert render(readings) == generate_latest(collector)
 
 
 def test_readings_are_what_prometheus_reads() -> None:
@@ -96,14 +114,14 @@ def test_readings_are_what_prometheus_reads() -> None:
     readings.put(metrics.CALLS, 1, 'with "quotes"\nand more', "NO_LEADER")
     readings.put(metrics.NODE_READY, True)
     readings.put(metrics.STORAGE_SYNC, distribution.spread())
-    families = parsed(readings)
-    assert [(s.name, dict(s.labels), s.value) for s in families["raftmq_calls"].samples] == [
+    found = parsed(readings)
+    assert [(s.name, dict(s.labels), s.value) for s in found["raftmq_calls"].samples] == [
         ("raftmq_calls_total", {"method": "/raftmq.v1.Broker/Produce", "reason": "OK"}, 3),
         ("raftmq_calls_total", {"method": 'with "quotes"\nand more', "reason": "NO_LEADER"}, 1),
     ]
-    assert [sample.value for sample in families["raftmq_node_ready"].samples] == [1]
-    assert families["raftmq_storage_sync_seconds"].type == "histogram"
-    assert [(s.name[27:], s.labels.get("le"), s.value) for s in families["raftmq_storage_sync_seconds"].samples] == [
+    assert [sample.value for sample in found["raftmq_node_ready"].samples] == [1]
+    assert found["raftmq_storage_sync_seconds"].type == "histogram"
+    assert [(s.name[27:], s.labels.get("le"), s.value) for s in found["raftmq_storage_sync_seconds"].samples] == [
         ("_bucket", "0.1", 1),
         ("_bucket", "1", 3),
         ("_bucket", "+Inf", 4),
@@ -119,7 +137,7 @@ def test_a_metric_nobody_has_read_is_left_out_and_the_rest_is_in_the_catalogues_
             readings.put(metric, Histogram().spread(), *metric.labels)
         elif metric is not metrics.NODE_READY:
             readings.put(metric, 1, *metric.labels)
-    names = [family.name + ("_total" if family.type == "counter" else "") for family in readings.families()]
+    names = [family.name + ("_total" if family.type == "counter" else "") for family in families(readings)]
     assert names == [metric.name for metric in CATALOGUE if metric is not metrics.NODE_READY]
 
 

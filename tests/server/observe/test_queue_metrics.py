@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from raftmq.client import Client
 from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueCounts, QueueSettings
-from raftmq.common.ids import GroupId, LeaseId, Offset
+from raftmq.common.ids import GroupId, LeaseId
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.core.partition.queues.invariants import check_numbers
@@ -26,6 +26,7 @@ from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import Outcomes, Sum
 from raftmq.testing.sim import Cluster
 from tests.core.partition.queues.build import Partition
+from tests.support.observe.scraping import families
 
 TOPIC, GROUP = "orders", "workers"
 Told = Counter[tuple[str, ...]]
@@ -46,7 +47,7 @@ def told(cluster: Cluster) -> Told:
     for node_core in assemblies(cluster):
         readings = Readings()
         queue_metrics.collect(readings, node_core, OUTCOMES.setdefault(node_core, Outcomes()))
-        for family in readings.families():
+        for family in families(readings):
             for sample in family.samples:
                 labels = [sample.labels[name] for name in sample.labels if name not in ("topic", "group")]
                 assert {sample.labels.get("topic", TOPIC), sample.labels.get("group", GROUP)} == {TOPIC, GROUP}
@@ -261,9 +262,7 @@ def test_to_check_the_numbers_costs_the_same_however_many_records_and_leases_the
             monkeypatch.setattr(kind, method, walked)
     monkeypatch.setattr(Lease, "open_offsets", walked)
     check_numbers(group)
-    records, offsets = queue_metrics.Sums(), queue_metrics.Sums()
-    machine: Any = type("Machine", (), {"next_offset": Offset(1_000_000)})
-    queue_metrics._count(records, offsets, (TOPIC, GROUP), machine, group)
-    found = {key[2]: count for key, count in records.items() if count}
+    levels = queue_metrics.levels_of(group, 0, 0)
+    found = {state: count for state, count in zip(queue_metrics.STATES, levels, strict=False) if count}
     assert found == {key: count for key, count in (("ready", 1_000_000 - leases), ("leased", leases)) if count}
-    assert offsets[TOPIC, GROUP] == 1_000_000
+    assert levels.offsets == 1_000_000

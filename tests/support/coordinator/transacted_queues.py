@@ -7,6 +7,7 @@ from raftmq.server.observe.monotonic_counters import Outcomes
 from raftmq.server.observe.queue_metrics import collect
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.coordinator.transactions import Cluster
+from tests.support.observe.scraping import families
 
 GROUP = "packing"
 
@@ -39,7 +40,7 @@ class Queues(Cluster):
         group = self.image(self.leader()).topics["orders"].partitions[0].group
         readings = Readings()
         collect(readings, self.node_core(self.leader(group)), Outcomes())
-        found = {family.name: sum(sample.value for sample in family.samples) for family in readings.families()}
+        found = {family.name: sum(sample.value for sample in family.samples) for family in families(readings)}
         return found["raftmq_queue_records"], found["raftmq_queue_offsets"]
 
 

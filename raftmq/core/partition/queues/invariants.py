@@ -18,10 +18,10 @@ def check_group(group: QueueGroup, now: Now) -> None:
 
 def check_numbers(group: QueueGroup) -> None:
     """Check that the group's counts add up, which is the cheap part of ``check_group``. Raises AssertionError."""
-    counted = GroupCounts.of(group)
-    opened = counted.ready + counted.waiting + counted.leased + counted.delayed + counted.parked
+    idle = group.ready + len(group.waiting) + len(group.delayed)
+    opened = idle + group.leases.outstanding + len(group.parked.offsets)
     assert opened == len(group.open), f"{opened} records are in an open state, {len(group.open)} are open"
-    assert counted.closed + opened == counted.frontier - counted.start, f"the numbers do not add up: {counted}"
+    assert group.closed + opened == group.frontier - group.start, f"the numbers do not add up: {GroupCounts.of(group)}"
 
 
 def _check_states(group: QueueGroup) -> None:

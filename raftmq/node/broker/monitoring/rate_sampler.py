@@ -7,6 +7,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from raftmq.common.auth.permissions import Sees, everything
 from raftmq.common.auth.rules import Resource
@@ -65,6 +66,17 @@ class Rates:
     bytes_out: float
 
 
+class _QueueReading(NamedTuple):
+    """The state of one queue group in one partition, as far as a sample needs it."""
+
+    key: tuple[int, int]
+    topic: str
+    sample: QueueSample
+    levels: QueueLevels
+    """The group's depth. The rates are 0."""
+    acknowledged: int
+
+
 RATES = ("records_in", "bytes_in", "records_out", "bytes_out")
 _SUMMED = (
     *("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"),
@@ -92,6 +104,9 @@ class Activity:
         self._connections = connections or ConnectionTable()
         self._acknowledged: Mapping[tuple[int, int], int] = {}
         """The acknowledgement counts at the last sample, by queue group and Raft group."""
+        self._readings: dict[GroupId, tuple[int, list[_QueueReading]]] = {}
+        """The applied index and the queue groups of each partition that this node led at the last sample."""
+        self._read_in: MetadataImage | None = None
         self.measure = measure
         self._local_partitions = local_partitions
         self._controller = controller
@@ -117,7 +132,7 @@ class Activity:
             self.sample()
 
     def sample(self) -> None:
-        """Take one sample. This costs microseconds per active topic and per queue group."""
+        """Take one sample. This costs microseconds per active topic, and much less per idle queue group."""
         now = self._clock.tick()
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
@@ -137,7 +152,8 @@ class Activity:
         self.rates = rates
         usage, last = self.measure(), self._usage
         self._usage = usage
-        queues = {key: self._sample(key, group, replica) for key, group, _, replica in self._led_queues()}
+        readings = self._read_queues()
+        queues = {reading.key: reading.sample for reading in readings}
         self._trends.add(now, queues)
         spread = self._traffic.acknowledgement.spread()
         values = {
@@ -149,21 +165,46 @@ class Activity:
         }
         self._latencies = spread.counts
         self.history.add(self._clock.wall_ms(), values)
-        self._sample_queues(seconds)
+        self._sample_queues(readings, seconds)
         self._connections.sample()
 
-    def _sample_queues(self, seconds: float) -> None:
-        image, before, acknowledged = self._controller.image, self._acknowledged, {}
+    def _read_queues(self) -> list[_QueueReading]:
+        """Return the queue groups in the partitions that this node leads. A partition is read again only if it has
+        applied an entry or the metadata has changed."""
+        image = self._controller.image
+        before = self._readings if image is self._read_in else {}
+        self._readings, self._read_in = {}, image
+        found: list[_QueueReading] = []
+        for group_id, replica in self._local_partitions.replicas.led.items():
+            known = before.get(group_id)
+            if known is None or known[0] != replica.machine.applied_index:
+                known = replica.machine.applied_index, [self._read(*one) for one in self._queues_of(replica)]
+            self._readings[group_id] = known
+            found += known[1]
+        return found
+
+    def _read(
+        self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine, replica: Replica
+    ) -> _QueueReading:
+        ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
+        levels = QueueLevels(ready + len(group.waiting), group.leases.outstanding, 0, 0)
+        topic, sample = self._controller.image.groups[replica.id][0], self._sample(key, group, replica)
+        return _QueueReading(key, topic, sample, levels, group.counters[QueueCounter.ACKED])
+
+    def _sample_queues(self, readings: Sequence[_QueueReading], seconds: float) -> None:
+        before, acknowledged = self._acknowledged, {}
         levels: dict[int, QueueLevels] = {}
-        for key, group, machine, replica in self._led_queues():
-            count = acknowledged[key] = group.counters[QueueCounter.ACKED]
-            rates = self.rates.get(image.groups[replica.id][0])
-            ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
+        for key, topic, _, own, count in readings:
+            acknowledged[key], more = count, count - before.get(key, count)
+            if more <= 0 and topic not in self.rates and key[0] not in levels:
+                levels[key[0]] = own
+                continue
+            rates = self.rates.get(topic)
             total = levels.get(key[0]) or QueueLevels(0, 0, rates.records_in if rates else 0, 0)
             levels[key[0]] = total._replace(
-                ready=total.ready + ready + len(group.waiting),
-                unacknowledged=total.unacknowledged + group.leases.outstanding,
-                acknowledged_per_s=total.acknowledged_per_s + max(0, count - before.get(key, count)) / seconds,
+                ready=total.ready + own.ready,
+                unacknowledged=total.unacknowledged + own.unacknowledged,
+                acknowledged_per_s=total.acknowledged_per_s + max(0, more) / seconds,
             )
         self._acknowledged = acknowledged
         self.queue_history.add(self._clock.wall_ms(), levels)
@@ -320,13 +361,16 @@ class Activity:
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
         """Yield each queue group in each partition that this node leads, keyed by (queue group id, Raft group id)."""
-        image = self._controller.image
-        for group_id, replica in self._local_partitions.replicas.groups.items():
-            machine = replica.machine
-            if isinstance(machine, PartitionMachine) and machine.queues and replica.is_leader:
-                for queue_id, group in machine.queues.groups.items():
-                    if queue_id in image.queue_groups and group_id in image.groups:
-                        yield (queue_id, group_id), group, machine, replica
+        for replica in self._local_partitions.replicas.groups.values():
+            if replica.is_leader:
+                yield from self._queues_of(replica)
+
+    def _queues_of(self, replica: Replica) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
+        image, machine = self._controller.image, replica.machine
+        if isinstance(machine, PartitionMachine) and replica.id in image.groups:
+            for queue_id, group in machine.queues.groups.items():
+                if queue_id in image.queue_groups:
+                    yield (queue_id, replica.id), group, machine, replica
 
     def short(self) -> monitoring_pb2.ShortPartitions:
         """Return the partitions that this node leads and that are short of in-sync replicas."""

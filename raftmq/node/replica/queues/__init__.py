@@ -13,7 +13,7 @@
       └ records                 decodes records once for all workers
     requests                    the request and result types
     settings                    a group's settings as a partition stores them
-    maintenance                 periodic work, whether or not a worker calls
+    maintenance                 background work, whether or not a worker calls
 
 This package never changes a message's state itself. Log entries hold requests, which every replica decides identically
 when it applies them (``raftmq.core.partition.queues``). Only the waiting callers are kept here, and they end with the

@@ -539,11 +539,15 @@ class QueueGroupLeader:
 
     # -- partition state ---------------------------------------------------------------------------------------------
 
+    @property
+    def is_configured(self) -> bool:
+        """Whether the partition has the group's latest settings."""
+        state = self.state
+        return state is not None and state.settings.age >= age_of(self.record, self.leader.settings_context())
+
     def configure(self) -> None:
         """Propose the group's settings if the partition does not have the latest."""
-        state = self.state
-        newest = age_of(self.record, self.leader.settings_context())
-        if self._is_configuring or (state is not None and state.settings.age >= newest):
+        if self._is_configuring or self.is_configured:
             return
         self._is_configuring = True
 
@@ -566,7 +570,7 @@ class QueueGroupLeader:
 
     def log_breaker(self) -> None:
         """Log that the circuit breaker has opened or closed since the last call, or that it is open when leadership
-        begins. Call this periodically."""
+        begins. Call this after entries were applied."""
         state = self.state
         if state is None:
             return

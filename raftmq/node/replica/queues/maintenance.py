@@ -1,16 +1,21 @@
-"""The work that leaders do for their queue groups every second, whether or not a worker calls.
+"""The work that leaders do for their queue groups in the background, whether or not a worker calls.
 
 - Groups: new, altered and deleted groups are registered in the partition. This happens at once when the metadata
   changes or a leadership begins.
 - Time: leases expire and records become due even if no worker requests messages.
 - Overflow: groups beyond their depth limit drop records, if their settings say so.
 - Holding: records that a queue still needs are copied out of the log (*held*) before a trim removes them.
+
+Once a second, the task visits the partitions that need it. What a visit does depends only on the partition's applied
+state, the metadata and the time. So a partition is visited only after one of the first two has changed, or when the
+deadline that its last visit returned has passed. A visit that leaves work unfinished returns a deadline of now. Idle
+queues cost nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 import structlog
 
@@ -26,6 +31,7 @@ from raftmq.core.partition.queues.group import Now
 from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.clock_checkpoints import tick_draft
+from raftmq.node.replica.deadlines import Deadlines
 from raftmq.node.replica.leader.depth_limits import QueueGroupDepth, rooms
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.manager import ReplicaManager
@@ -59,9 +65,8 @@ class TopicGroups:
 class QueueMaintenance:
     """The background task for the queue groups of the partitions that this node leads.
 
-    ``groups_of`` returns the groups of a partition, or None if this node cannot tell. ``with_groups`` returns all
-    partitions that have queue groups, whoever leads them. `held_bytes_max` limits the records that one partition holds
-    outside its log.
+    ``groups_of`` returns the groups of a partition, or None if this node cannot tell. `held_bytes_max` limits the
+    records that one partition holds outside its log.
     """
 
     def __init__(
@@ -69,14 +74,13 @@ class QueueMaintenance:
         queues: LocalQueues,
         replicas: ReplicaManager,
         groups_of: Callable[[GroupId], TopicGroups | None],
-        with_groups: Callable[[], Iterable[GroupId]],
         held_bytes_max: int = HELD_BYTES_MAX,
     ) -> None:
         self.held_bytes_max = held_bytes_max
         self._queues = queues
         self._replicas = replicas
         self._groups_of = groups_of
-        self._with_groups = with_groups
+        self._deadlines = Deadlines()
         self._ticking: set[GroupId] = set()
         """Partitions with a tick in flight."""
         self._too_many_waiting: set[tuple[GroupId, int]] = set()
@@ -97,17 +101,26 @@ class QueueMaintenance:
             self.run_once()
 
     def run_once(self) -> None:
-        """Maintain the partitions that have or should have queue groups. Other partitions cost nothing."""
-        replicas = self._replicas
-        for partition in sorted(replicas.led.keys() & {*replicas.maintenance.queued, *self._with_groups()}):
+        """Maintain the partitions that have changed or whose deadline has passed."""
+        replicas, clock = self._replicas, self._queues.clock
+        changed, replicas.maintenance.changed_queues = replicas.maintenance.changed_queues, set()
+        changed.update(self._deadlines.take_due(clock.tick(), clock.wall_ms()))
+        for partition in sorted(replicas.led.keys() & changed):
             self._look_at(partition)
 
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
-        """Apply new and altered groups at once after a metadata change."""
-        changed = {group.topic_id for _, group in differences(before.queue_groups, image.queue_groups) if group}
-        for topic in map(image.topic_by_id, sorted(changed)):
+        """Apply a metadata change: new and altered groups at once, and everything else in the next run."""
+        groups = differences(before.queue_groups, image.queue_groups)
+        for topic in map(image.topic_by_id, sorted({group.topic_id for _, group in groups if group})):
             for partition in () if topic is None else topic.partitions:
                 self._look_at(partition.group)
+        # A group's stored settings also depend on the number of partitions and on the cluster version.
+        topics = [new for _, new in differences(before.topics, image.topics)]
+        topics += [image.topic_by_id(old.topic_id) for old, new in groups if old and not new]
+        changed = self._replicas.maintenance.changed_queues
+        changed.update(partition.group for topic in topics if topic for partition in topic.partitions)
+        if image.cluster_version != before.cluster_version:
+            changed.update(self._replicas.led)
 
     def leadership_began(self, replica: Replica) -> None:
         """Maintain a partition's groups as soon as this node starts serving as its leader."""
@@ -119,28 +132,37 @@ class QueueMaintenance:
             self._replicas.barriers.when_serving(replica, serves)
 
     def _look_at(self, partition: GroupId) -> None:
-        replica = self._replicas.led.get(partition)
-        if replica is not None and replica.can_serve() and isinstance(replica.machine, PartitionMachine):
-            self._maintain(partition, replica.machine, replica.extents)
-            if not replica.machine.queues:
-                self._replicas.maintenance.has_no_queues(partition)
-
-    def _maintain(self, partition: GroupId, machine: PartitionMachine, extents: Extents) -> None:
-        topic = self._groups_of(partition)
-        if topic is None or not (topic.groups or machine.queues):
+        replica, clock = self._replicas.led.get(partition), self._queues.clock
+        if replica is None or not isinstance(replica.machine, PartitionMachine):
             return
-        leader = self._queues.leader(partition)
+        wait_ms = self._maintain(partition, replica.machine, replica.extents) if replica.can_serve() else 0
+        self._deadlines.set(replica, wait_ms, clock.tick(), clock.wall_ms())
+
+    def _maintain(self, partition: GroupId, machine: PartitionMachine, extents: Extents) -> int | None:
+        """Start the work that is due. Return the milliseconds until the next visit is needed if nothing changes, or
+        None if none is."""
+        topic = self._groups_of(partition)
+        if topic is None:
+            return 0
+        if not (topic.groups or machine.queues):
+            return None
+        leader, waits = self._queues.leader(partition), list[int]()
         for record in topic.groups:
             group = leader.group(record)
-            group.configure()
+            if not group.is_configured:
+                group.configure()
+                waits.append(0)
             group.log_breaker()
             self._log_waiting(partition, machine, record)
         wanted = {record.id for record in topic.groups}
         for queue in sorted(machine.queues.groups.keys() - wanted):
+            waits.append(0)
             if queue < topic.known_below:
                 leader.remove_group(queue)
-        self._relieve(partition, topic.groups, extents, leader)
+        waits += self._relieve(partition, topic.groups, extents, leader)
         self._tick(partition, leader)
+        waits += [at - now for at, now in zip(machine.queues.due(), leader.stamp(), strict=True) if at is not None]
+        return min(waits, default=None)
 
     def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
         """Log once that a queue group enqueues no further records, because too many are blocked behind earlier records
@@ -185,15 +207,22 @@ class QueueMaintenance:
 
     def _relieve(
         self, partition: GroupId, records: Sequence[QueueGroupRecord], extents: Extents, leader: QueueLeader
-    ) -> None:
-        """Start dropping records from queue groups whose backlog exceeds their limit."""
-        end, wall_ms = leader.next_offset, leader.stamp()[1]
+    ) -> list[int]:
+        """Start dropping records from queue groups whose backlog exceeds their limit. Return the milliseconds until
+        each group will exceed its limit without new records, if it ever will."""
+        end, wall_ms, waits = leader.next_offset, leader.stamp()[1], list[int]()
         for record in records:
             key = partition, QueueId(record.id)
             for room in rooms(leader.machine.queues, [record], drops=True):
-                if self._dropping.get(key) != leader.term and room.depth(extents, end, 0, wall_ms).beyond(room.limit):
-                    self._dropping[key] = leader.term
-                    leader.spawn(self._drop(partition, record, extents, leader))
+                depth = room.depth(extents, end, 0, wall_ms)
+                if depth.beyond(room.limit):
+                    waits.append(0)
+                    if self._dropping.get(key) != leader.term:
+                        self._dropping[key] = leader.term
+                        leader.spawn(self._drop(partition, record, extents, leader))
+                elif depth.records and room.limit.max_age_ms:
+                    waits.append(room.limit.max_age_ms - depth.age_ms)
+        return waits
 
     async def _drop(self, partition: GroupId, record: QueueGroupRecord, extents: Extents, leader: QueueLeader) -> None:
         """Drop the records that exceed the limit now. Records that arrive meanwhile are left to the next run.

@@ -18,6 +18,8 @@ from raftmq.node.replica.queues.requests import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
 """Number of the most recent calls per partition that can be retried."""
+EXPIRY_PAUSE_S = 1.0
+"""Minimum interval between two removals of calls that are too old to be retried."""
 REMEMBERED_S = 120.0
 """How long after its last attempt a call can be retried. This is longer than any call takes."""
 NOTHING = Granted(LeaseId(0), 0, (), {})
@@ -162,13 +164,16 @@ class ReceiveRetries:
     def __init__(self) -> None:
         self._calls: OrderedDict[tuple[QueueId, str], tuple[PendingReceive, float]] = OrderedDict()
         """Each call with the time of its last attempt, oldest first."""
+        self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._calls)
 
     def add(self, queue: QueueId, attempt_id: str, pending: PendingReceive) -> None:
         """Remember a call."""
-        self._calls[queue, attempt_id] = pending, asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        self._calls[queue, attempt_id] = pending, loop.time()
+        self._timer = self._timer or loop.call_later(REMEMBERED_S, self._expire)
         if len(self._calls) > REMEMBERED_MAX:
             self._calls.popitem(last=False)
 
@@ -209,8 +214,17 @@ class ReceiveRetries:
         ):
             del self._calls[queue, attempt_id]
 
-    def expire(self) -> None:
-        """Forget calls that were not repeated for REMEMBERED_S."""
-        oldest = asyncio.get_running_loop().time() - REMEMBERED_S
-        while self._calls and next(iter(self._calls.values()))[1] < oldest:
+    def close(self) -> None:
+        """Cancel the timer, because the leadership has ended."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _expire(self) -> None:
+        """Forget calls that were not repeated for REMEMBERED_S, and set the timer for the oldest of the others."""
+        loop, self._timer = asyncio.get_running_loop(), None
+        while self._calls:
+            left_s = next(iter(self._calls.values()))[1] + REMEMBERED_S - loop.time()
+            if left_s > 0:
+                self._timer = loop.call_later(max(left_s, EXPIRY_PAUSE_S), self._expire)
+                return
             self._calls.popitem(last=False)

@@ -84,7 +84,7 @@ def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> i
 
 class QueueLeader:
     """The leader of all queue groups in one partition for one term. ``entropy`` returns the given number of random
-    bytes."""
+    bytes, and ``on_closed`` is called with the partition when the leadership has ended."""
 
     def __init__(
         self,
@@ -95,6 +95,7 @@ class QueueLeader:
         entropy: Callable[[int], bytes],
         settings_context: Callable[[], SettingsContext],
         on_parked: OnParked,
+        on_closed: Callable[[GroupId], object],
     ) -> None:
         machine = replica.machine
         assert isinstance(machine, PartitionMachine)
@@ -109,6 +110,7 @@ class QueueLeader:
         self.settings_context = settings_context
         self.on_parked = on_parked
         self.is_closed = False
+        self._on_closed = on_closed
         self._replica = replica
         self._barriers = partitions.replicas.barriers
         self._loop = asyncio.get_running_loop()
@@ -120,6 +122,7 @@ class QueueLeader:
         self._watch: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._wait()
 
     def leads(self, replica: Replica) -> bool:
         """Return whether this object belongs to the current term and state machine of `replica`."""
@@ -359,6 +362,8 @@ class QueueLeader:
         if self.is_closed:
             return
         self.is_closed = True
+        self._on_closed(self.partition)
+        self.receive_retries.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._watch is not None:

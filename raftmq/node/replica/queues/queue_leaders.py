@@ -68,7 +68,7 @@ class LocalQueues:
                 leader.close()
             leader = self._leaders[partition] = QueueLeader(
                 replica, self._partitions, self.clock, self._cache, self._entropy,
-                partial(self._settings_context, partition), self.on_parked,
+                partial(self._settings_context, partition), self.on_parked, self._leaders.pop,
             )  # fmt: skip
         return leader
 
@@ -80,13 +80,5 @@ class LocalQueues:
                 leader.end_waits()
 
     def expire(self) -> None:
-        """Drop the queue leaders of partitions that this node no longer leads, idle cached records, and calls that are
-        too old to be retried. Call this periodically."""
+        """Evict the cached records that have not been used for a while. Call this periodically."""
         self._cache.expire()
-        for partition, leader in list(self._leaders.items()):
-            replica = self._partitions.replicas.group(partition)
-            if leader.is_closed or replica is None or not replica.is_leader or replica.node.term != leader.term:
-                leader.close()
-                del self._leaders[partition]
-            else:
-                leader.receive_retries.expire()

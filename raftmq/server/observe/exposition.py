@@ -1,0 +1,53 @@
+"""Renders metrics in the Prometheus text format (version 0.0.4).
+
+A node with 2,000 queues reports over 20,000 series. The Prometheus client library validates, sorts and escapes the
+label names again for each of them, which takes about a second in all. This module does that once per metric. A test
+checks that both produce the same bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from itertools import accumulate
+
+from prometheus_client.utils import floatToGoString
+
+from raftmq.common.histogram import Spread
+from raftmq.server.observe.metrics import Readings
+
+
+def render(readings: Readings) -> bytes:
+    """Return the text of all metrics that have a value."""
+    # Most label values and numbers occur many times. The caches last for one scrape.
+    escape, number = lru_cache(None, typed=True)(_escape), lru_cache(None)(floatToGoString)
+    lines: list[str] = []
+    for metric, series in readings:
+        help_text = metric.help.replace("\\", r"\\").replace("\n", r"\n")
+        lines.append(f"# HELP {metric.name} {help_text}\n# TYPE {metric.name} {metric.kind.value}\n")
+        line = _line_format(metric.name, metric.labels)
+        for labels, value in series:
+            if isinstance(value, Spread):
+                lines += _histogram(metric.name, metric.labels, [*map(escape, labels)], value)
+            else:
+                lines.append(line(number(value), *map(escape, labels)))
+    return "".join(lines).encode()
+
+
+def _line_format(name: str, labels: Sequence[str]) -> Callable[..., str]:
+    """Return a function that formats a sample from its value and its escaped label values."""
+    pairs = ",".join(f'{label}="{{{labels.index(label) + 1}}}"' for label in sorted(labels))
+    return (name + ("{{" + pairs + "}}" if pairs else "") + " {0}\n").format
+
+
+def _histogram(name: str, labels: Sequence[str], values: Sequence[str], spread: Spread) -> Iterator[str]:
+    """Yield the cumulative buckets, the count and the sum of one series."""
+    bucket = _line_format(f"{name}_bucket", (*labels, "le"))
+    for bound, count in zip((*spread.bounds, "+Inf"), accumulate(spread.counts), strict=True):
+        yield bucket(floatToGoString(count), *values, bound)
+    yield _line_format(f"{name}_count", labels)(floatToGoString(sum(spread.counts)), *values)
+    yield _line_format(f"{name}_sum", labels)(floatToGoString(spread.total), *values)
+
+
+def _escape(label_value: object) -> str:
+    return str(label_value).replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
