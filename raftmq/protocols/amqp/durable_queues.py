@@ -243,7 +243,9 @@ class Topic(Outbox[_Item]):
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        return ReceiveResult(messages, response.ready, late + len(response.acked.failures))
+        return ReceiveResult(
+            messages, response.ready, late + len(response.acked.failures), request.HasField("partition")
+        )
 
     async def leave(self, worker: str) -> None:
         await self._call(rpc.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))

@@ -39,6 +39,7 @@ SURPLUS_S = 0.2
 """The longest time that a leased message waits here for a consumer with credit."""
 DEAD_LETTER_WAIT_S = 1.0
 GATHER_S = 0.01
+"""The longest time that a settlement waits for others, or for the next ``basic.get``, to share a call with."""
 
 
 class ReceiveResult(NamedTuple):
@@ -49,6 +50,8 @@ class ReceiveResult(NamedTuple):
     """The number of further messages that are ready."""
     late: int = 0
     """The number of acknowledgements that arrived after their lease had expired."""
+    combines_acks: bool = False
+    """Whether the source writes the acknowledgements and the lease of one call in a single log entry."""
 
 
 class Source(Protocol):
@@ -120,6 +123,9 @@ class LeasedQueue(Queue):
         self._is_waiting = False
         self._has_backlog = False
         """Whether more messages were ready at the last lease."""
+        self._expects_get = False
+        """Whether a client is draining a backlog with ``basic.get``, so that its next call can carry the acks."""
+        self._get_timer: asyncio.TimerHandle | None = None
         self._wanted = asyncio.Event()
         self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
         self._pulling: asyncio.Task[None] | None = None
@@ -195,11 +201,7 @@ class LeasedQueue(Queue):
     async def _receive(self, credit: int) -> None:
         call = partial(self.source.receive, self._worker, secrets.token_hex(8), self.consumers.demand(), credit)
         received = None
-        if (
-            self._has_backlog
-            and self._settling is None
-            and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
-        ):
+        if self._has_backlog and self._can_carry_acks():
             with suppress(RaftmqError):  # both are then retried separately
                 received = await self._along_with_acknowledgements(call)
         if received is None:
@@ -227,6 +229,11 @@ class LeasedQueue(Queue):
         may = self._may_lease_ahead and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
         self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
         self._taken, self._received_s = 0, now
+
+    def _can_carry_acks(self) -> bool:
+        """Return whether acknowledgements are pending that a call can take along without overtaking a settlement."""
+        is_free = self._settling is None and not self._sending.locked()
+        return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
     async def _along_with_acknowledgements(
         self, call: Callable[[int, list[bytes]], Awaitable[ReceiveResult]]
@@ -306,8 +313,15 @@ class LeasedQueue(Queue):
                 self._give_back()  # they go behind the requeued messages
         if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
             self._wanted.set()  # it is sent with the next receive call
+        elif settlement is Settlement.ACK and self._expects_get:
+            self._get_timer = self._get_timer or asyncio.get_running_loop().call_later(GATHER_S, self._end_get_wait)
         else:
             self._send_settlements()
+
+    def _end_get_wait(self) -> None:
+        """Send the acknowledgements that no ``basic.get`` has taken along."""
+        self._expects_get, self._get_timer = False, None
+        self._send_settlements()
 
     def _send_settlements(self) -> None:
         if self._settling is None and self._settlements:
@@ -368,6 +382,7 @@ class LeasedQueue(Queue):
 
     async def flush(self) -> None:
         await self._until_all_is_there()
+        self._send_settlements()
         await self._settled.caught_up()
 
     async def wait_for_dead_letters(self) -> None:
@@ -383,24 +398,34 @@ class LeasedQueue(Queue):
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
         self._give_back()
-        self._send_settlements()
         await self._settled.reached(self._returned)
 
     async def get(self) -> tuple[Message | None, int]:
+        """Lease one message. Pending acknowledgements go in the same call, so that both need one log entry."""
         await self._until_all_is_there()  # the previous acknowledgement may still be pending
-        worker, attempt = self._new_worker(), secrets.token_hex(8)
+        worker, received = self._new_worker(), None
+        receive = partial(self.source.receive, worker, secrets.token_hex(8), Demand(), 1)
 
         async def call() -> ReceiveResult | None:
             with suppress(QueuePaused):
-                return await self.source.receive(worker, attempt, Demand(), 1, 0)
+                return await receive(0)
             return None
 
-        received = await self._retry(call, lambda: not self.is_gone)
-        messages, ready, _ = received or ReceiveResult([], 0)
+        if self._get_timer is not None:
+            self._get_timer.cancel()
+            self._get_timer = None
+        try:
+            if self._expects_get and self._can_carry_acks():
+                with suppress(RaftmqError):  # both are then retried separately
+                    received = await self._along_with_acknowledgements(receive)
+        finally:
+            self._send_settlements()
+        received = received or await self._retry(call, lambda: not self.is_gone) or ReceiveResult([], 0)
+        self._expects_get = received.combines_acks and received.ready > 0
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):
                 await self.source.leave(worker)
-        return next(iter(self._hold(messages)), None), ready
+        return next(iter(self._hold(received.messages)), None), received.ready
 
     async def count(self, *, is_use: bool = False) -> int:
         await self.flush()
