@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from os import getpid
 from socket import gethostname
 from typing import TYPE_CHECKING, Self
@@ -17,12 +18,12 @@ from raftmq.client._net.connection import Load
 from raftmq.client._net.convert import in_range, partitions_of
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.router import Router
-from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler
+from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAcknowledged
 from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
 from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client._queue.prefetch import Demand
+from raftmq.client._queue.settling import TOKENS_MAX, Results, Settler, SettleResult, tokens_of
 from raftmq.client._queue.settling import AckReceipt as AckReceipt
-from raftmq.client._queue.settling import SettleCallback, Settler
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
@@ -42,6 +43,7 @@ ENDING_MS = 2_000
 """How long a closing worker tries to recover the messages of its last polls. Any others are redelivered when their
 leases expire.
 """
+_delivery_of, _token_of = attrgetter("delivery"), attrgetter("token")
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +274,7 @@ class QueueWorker:
         with self._affinity.opening():
             wanted = partitions_of(await self._router.metadata.topic(self.topic), self._settings.partitions)
         self._loop = asyncio.get_running_loop()
-        self._leases = Leases(self._settler, partial(self._freed, 1), self._settings.lease_ms)
+        self._leases = Leases(self._settler, self._freed, self._settings.lease_ms)
         self._demand.leave(self._loop.time())
         self._start_polls(wanted)
         if self._settings.partitions is None:
@@ -377,7 +379,7 @@ class QueueWorker:
                     self._wants_messages.clear()
                     await self._wants_messages.wait()
                     is_due = self._wanted() > 0  # polls that were woken together may have reserved all capacity
-                count = max(1, self._wanted() // len(self._polls))
+                count = max(1, min(self._wanted() // len(self._polls), self._demand.poll_max))
                 reserved = _Reservation(self, count)
                 try:
                     found = await self._receive(partition, count, reserved)
@@ -444,7 +446,7 @@ class QueueWorker:
         kept = messages if self._is_closing else messages[: max(0, fitting)]
         self._capacity -= len(messages)
         lease = messages[0].delivery.lease
-        self._leases.hold([message.delivery for message in messages], lease)
+        self._leases.hold(map(_delivery_of, messages), lease)
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
         self._ready.extend(kept if self._settings.key_run_max == 1 else first_of_keys(self, kept))
         if kept:
@@ -580,7 +582,7 @@ class ReceiveCalls:
             sent = loop.time()
             wait_ms = request.max_wait.ToMilliseconds()
             acks = [] if wait_ms else settler.take_acks()  # a long poll would delay the acknowledgements' results
-            request.acks[:] = [message.token for message in acks]
+            request.acks[:] = tokens_of(acks)
             try:
                 response = await self._router.to_partition(
                     self._worker.topic,
@@ -631,14 +633,14 @@ class _WorkerSource:
     def __init__(self, worker: QueueWorker) -> None:
         self._worker = worker
         self.changed = worker._changed
-        self.asks()
+        self.asks(1)
 
     @property
     def is_over(self) -> bool:
         return self._worker._is_closing
 
-    def asks(self) -> None:
-        self._worker._demand.ask(self._worker._loop.time())
+    def asks(self, tasks: int) -> None:
+        self._worker._demand.ask(self._worker._loop.time(), tasks)
 
     def around(self, handle: AsyncHandle) -> AsyncHandle:
         return self._worker._around(handle)
@@ -659,14 +661,46 @@ class _WorkerSource:
         self._worker._demand.asking += free
         self._worker._wake()
 
-    def free_capacity(self, delivery: Delivery) -> None:
-        self._worker._leases.free_capacity(delivery)
+    def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
+        self._worker._leases.free_capacity(map(_delivery_of, messages))
 
-    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
-        if message._key_run is None:
-            self._worker._settler(message.partition).ack(message.token, callback)
-        else:
-            message._key_run.acknowledge(message, callback)
+    def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
+        by_partition = defaultdict[int, list[QueueMessage]](list)
+        for message in messages:
+            if message._key_run is None:
+                by_partition[message.partition].append(message)
+            else:
+                message._key_run.acknowledge(message, _Acknowledgement(partial(self._settled, [message], report)))
+        for partition, some in by_partition.items():
+            settler = self._worker._settler(partition)
+            for first in range(0, len(some), TOKENS_MAX):
+                batch = some[first : first + TOKENS_MAX]
+                settler.ack_batch([*map(_token_of, batch)], partial(self._settled, batch, report))
+
+    def _settled(self, messages: Sequence[QueueMessage], report: OnAcknowledged, results: Results) -> None:
+        """Do what `QueueMessage.settled` does for a whole batch, whose messages are in no key run any more."""
+        for message in messages:
+            message.is_settled, message._settle_error = True, None
+        self._worker._leases.forget(*map(_delivery_of, messages))
+        report(messages, results)
+
+
+class _Acknowledgement:
+    """A ``settling.SettleCallback`` that reports the result of one message as that of a batch."""
+
+    __slots__ = ("_report",)
+
+    def __init__(self, report: Callable[[Results], None]) -> None:
+        self._report = report
+
+    def done(self) -> bool:
+        return False  # unlike a future, it cannot be cancelled
+
+    def set_result(self, _: SettleResult, /) -> None:
+        self._report({})
+
+    def set_exception(self, error: BaseException, /) -> None:
+        self._report({0: error})
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from raftmq.client._queue import settling
 from raftmq.client.queue import QueueMessage
-from raftmq.errors import RaftmqError, Unavailable
+from raftmq.common import grpc_status
+from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 from tests.support.client.leases import Partition, until
 
@@ -172,3 +174,73 @@ async def test_an_error_of_the_worker_ends_the_work() -> None:
     async with partition.worker() as worker:
         with pytest.raises(RaftmqError, match="not here"):
             await worker.run(lambda _: asyncio.sleep(0), concurrency=2)
+
+
+class Distant(Answering):
+    """A partition that takes several iterations of the event loop to respond."""
+
+    def __init__(self, messages: int) -> None:
+        super().__init__(messages)
+        self.polls_in_flight = 0
+
+    async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
+        is_poll = isinstance(request, queue_pb2.ReceiveRequest)
+        self.polls_in_flight += is_poll
+        try:
+            for _ in range(20):
+                await asyncio.sleep(0)
+            return await super().to_partition(topic, partition, select, request, **more)
+        finally:
+            self.polls_in_flight -= is_poll
+
+
+async def test_a_large_prefetch_limit_is_leased_in_halves_while_handlers_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settling, "POLL_WAIT_S", 3_600)
+    partition, overlapped, stop = Distant(3_000), [], asyncio.Event()
+
+    async def handle(message: QueueMessage) -> None:
+        overlapped.append(partition.polls_in_flight)
+        assert 3_000 - len(partition.ready) - message.offset <= 600, "the prefetch limit still holds"
+        if len(overlapped) == 1_500:
+            stop.set()
+
+    async with partition.worker(600) as worker:
+        await worker.run(handle, concurrency=600, stop=stop)
+    assert set(overlapped[:1_500]) == {1}
+    assert partition.calls[:5] == ["Receive 0", "Receive 0", "Receive 300", "Receive 300", "Receive 300"]
+    assert partition.acked[:1_500] == [b"%d" % offset for offset in range(1_500)]
+
+
+async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
+    partition, stop, respond = Answering(300), asyncio.Event(), asyncio.Event()
+
+    async def to_partition(topic: str, _: int, select: Any, request: Any, **more: object) -> Any:
+        if isinstance(request, queue_pb2.ReceiveRequest) and not partition.ready:
+            await respond.wait()
+        return await Answering.to_partition(partition, topic, 0, select, request, **more)
+
+    async def handle(_: QueueMessage) -> None:
+        pass
+
+    partition.to_partition = to_partition  # type: ignore[method-assign]
+    async with partition.worker(600) as worker:
+        running = asyncio.create_task(worker.run(handle, concurrency=600, stop=stop))
+        await until(lambda: len(partition.acked) == 300)
+        respond.set()
+        stop.set()
+        await running
+
+
+async def test_only_the_rejected_messages_of_a_batch_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    partition = Partition(6)
+
+    async def to_partition(topic: str, _: int, select: Any, request: Any, **more: object) -> Any:
+        response = await Partition.to_partition(partition, topic, 0, select, request, **more)
+        if isinstance(request, queue_pb2.AckRequest) and b"4" in request.tokens:
+            error = grpc_status.to_message(LeaseExpired("the lease has ended"))
+            response.failures.add(position=list(request.tokens).index(b"4"), error=error)
+        return response
+
+    partition.to_partition = to_partition  # type: ignore[method-assign]
+    assert await handled(partition, 6, concurrency=3, prefetch=6) == [*range(6)]
+    assert [record.args[0].offset for record in caplog.records if "not handled" in record.message] == [4]

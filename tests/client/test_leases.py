@@ -123,7 +123,7 @@ async def test_an_event_loop_that_stood_still_and_work_that_takes_long_are_told(
 
 
 async def _hold_late_messages() -> None:
-    leases = Leases(lambda partition: cast("Any", None), lambda: None, LEASE_MS)
+    leases = Leases(lambda partition: cast("Any", None), lambda _: None, LEASE_MS)
     late = Lease(LEASE_MS, asyncio.get_running_loop().time() - LEASE_MS)
     for offset in range(2):
         leases.hold([Delivery("orders", 0, offset, b"", late)], late)

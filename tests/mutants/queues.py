@@ -482,7 +482,7 @@ def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     @instead(patch, KeyRun, "acknowledge")
     def acknowledging(acknowledge: Any, self: KeyRun, message: QueueMessage, answer: Any) -> None:
         message._key_run = None
-        self._worker._settler(message.partition).ack(message.token, answer)
+        self._worker._settler(message.partition).ack_together([(message.token, answer)])
         self.go_on()
 
 

@@ -1,25 +1,25 @@
 """Implements ``QueueWorker.run``, which passes a worker's messages to a handler concurrently.
 
-    worker ──take──> a task for each message: handle ──> acknowledge
-                                                └──> the next message
+    worker ──take──> a task for each message: handle ──> finished ──> acknowledge, in one batch
+                                                                    └──> the next messages
 
 The next message does not wait for an acknowledgement, which takes as long as committing a log entry. Otherwise a fast
 handler would spend most of its time waiting. One loop starts all tasks, because a separate receive loop per concurrent
-handler would cost more than many handlers do.
+handler would cost more than many handlers do. For the same reason, the messages whose handlers return in one iteration
+of the event loop are finished together.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, cast
 
 from raftmq.client._net.callbacks import ThreadedCallback, is_async
 from raftmq.client._net.event_loop import is_cancelled
-from raftmq.client._queue.leases import Delivery
-from raftmq.client._queue.settling import SettleCallback, SettleResult
+from raftmq.client._queue.settling import Results
 from raftmq.client.queue_message import QueueMessage
 
 _log = logging.getLogger("raftmq.queue")
@@ -27,6 +27,8 @@ _log = logging.getLogger("raftmq.queue")
 Handle = Callable[[QueueMessage], object]
 """An ``async def``, or a plain function, which runs on a thread."""
 AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
+OnAcknowledged = Callable[[Sequence[QueueMessage], Results], None]
+"""Receives messages whose acknowledgement has ended, and the errors of those for which it failed."""
 
 
 class MessageSource(Protocol):
@@ -39,8 +41,8 @@ class MessageSource(Protocol):
     def is_over(self) -> bool:
         """Whether the worker is closing, so that no more messages will arrive."""
 
-    def asks(self) -> None:
-        """Report that one more task is free to process a message."""
+    def asks(self, tasks: int) -> None:
+        """Report that this many more tasks are free to process a message."""
 
     def around(self, handle: AsyncHandle) -> AsyncHandle:
         """Return `handle`, wrapped in a tracing span if the worker is traced."""
@@ -54,36 +56,11 @@ class MessageSource(Protocol):
     def waits(self, free: int) -> None:
         """Add `free`, which may be negative, to the number of tasks that wait for a message."""
 
-    def free_capacity(self, delivery: Delivery) -> None:
-        """Stop counting a processed message against the prefetch limit."""
+    def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
+        """Stop counting processed messages against the prefetch limit."""
 
-    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
-        """Acknowledge `message` in the background, and report the result to `callback`."""
-
-
-class _Acknowledgement:
-    """A ``settling.SettleCallback`` that calls `ended` with the error, or with None on success."""
-
-    __slots__ = ("_ended", "_message")
-
-    def __init__(self, message: QueueMessage, ended: Callable[[QueueMessage, BaseException | None], None]) -> None:
-        self._message: QueueMessage | None = message
-        self._ended = ended
-
-    def done(self) -> bool:
-        return self._message is None
-
-    def set_result(self, _: SettleResult, /) -> None:
-        self._end(None)
-
-    def set_exception(self, error: BaseException, /) -> None:
-        self._end(error)
-
-    def _end(self, error: BaseException | None) -> None:
-        message, self._message = self._message, None
-        assert message is not None
-        message.settled()
-        self._ended(message, error)
+    def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
+        """Acknowledge `messages` in the background. `report` receives each of them once, alone or with others."""
 
 
 class MessageHandler:
@@ -99,6 +76,9 @@ class MessageHandler:
         """The handler tasks in start order, so that simulated runs are repeatable."""
         self._working = 0
         """The number of tasks whose handler has not returned. The other tasks are settling their messages."""
+        self._finished: list[QueueMessage] = []
+        """The messages whose handlers have returned since the last call of `_finish`."""
+        self._loop = asyncio.get_running_loop()
         self._acks_in_flight = 0
         """The number of acknowledgements in flight."""
         self._acks_done = asyncio.Event()
@@ -112,13 +92,13 @@ class MessageHandler:
         """
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
         stopping.add_done_callback(self._stop)
-        start = asyncio.get_running_loop().create_task
+        start, tasks, work_on = self._loop.create_task, self._tasks, self._work_on
         try:
             while not (self._is_stopping or self._source.is_over):
                 free = self._concurrency - self._working
                 messages = self._source.take(free) if free else []
                 for message in messages:
-                    self._tasks[message] = start(self._work_on(message))
+                    tasks[message] = start(work_on(message))
                 self._working += len(messages)
                 if not messages:
                     await self._wait(free)
@@ -126,6 +106,7 @@ class MessageHandler:
                     raise self._exit
             while working := [task for task in self._tasks.values() if not task.done()]:
                 await asyncio.wait(working)
+            self._finish()
             while self._acks_in_flight:
                 self._acks_done.clear()
                 await self._acks_done.wait()
@@ -136,6 +117,7 @@ class MessageHandler:
             for task in ending:
                 task.cancel()
             await asyncio.wait(ending)
+            self._finish()
             for message in reversed(self._tasks):  # their tasks were cancelled before they began
                 self._source.put_back(message)
             self._pool.shutdown(wait=False)
@@ -159,17 +141,28 @@ class MessageHandler:
                 raise
             except BaseException as raised:  # noqa: BLE001  `_hand_back` raises it again, or logs it
                 error = raised
-            self._free()
             if error is not None:
+                self._free(1)
                 await self._hand_back(message, error)
                 return
-            if not self._is_stopping:
-                self._source.free_capacity(message.delivery)
-            if message._needs_ack:
-                self._acks_in_flight += 1
-                self._source.acknowledge(message, _Acknowledgement(message, self._acknowledged))
+            if not self._finished:
+                self._loop.call_soon(self._finish)
+                self._source.changed.set()  # `run` then wakes up right after `_finish`
+            self._finished.append(message)
         finally:
             del self._tasks[message]
+
+    def _finish(self) -> None:
+        """Free the slots of the handlers that have returned, and acknowledge their messages."""
+        finished, self._finished = self._finished, []
+        if not finished:
+            return
+        self._free(len(finished))
+        if not self._is_stopping:
+            self._source.free_capacity(finished)
+        if unsettled := [message for message in finished if message._needs_ack]:
+            self._acks_in_flight += len(unsettled)
+            self._source.acknowledge(unsettled, self._acknowledged)
 
     async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
         """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
@@ -191,17 +184,18 @@ class MessageHandler:
         finally:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 
-    def _acknowledged(self, message: QueueMessage, error: BaseException | None) -> None:
-        if error is not None:  # the message is redelivered, and processing continues
-            _log.warning("%r was not handled: %r", message, error)
-        self._acks_in_flight -= 1
+    def _acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
+        for position, result in results.items():
+            if isinstance(result, BaseException):  # the message is redelivered, and processing continues
+                _log.warning("%r was not handled: %r", messages[position], result)
+        self._acks_in_flight -= len(messages)
         if not self._acks_in_flight:
             self._acks_done.set()
 
-    def _free(self) -> None:
-        """Free a handler slot, and ask the worker for another message."""
-        self._working -= 1
-        self._source.asks()
+    def _free(self, slots: int) -> None:
+        """Free handler slots, and ask the worker for as many messages."""
+        self._working -= slots
+        self._source.asks(slots)
         self._source.changed.set()
 
     def _stop(self, stopping: asyncio.Task[bool]) -> None:

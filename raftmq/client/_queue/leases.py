@@ -79,12 +79,12 @@ class Delivery:
 class Leases:
     """Tracks and extends the leases of one worker.
 
-    ``freed`` is called for each message that the worker no longer holds. If the application sets ``lease_ms``, it
-    limits the processing time, and only the leases of prefetched messages are extended. If it is None, leases have the
-    group's duration and are extended until the message is settled.
+    ``freed`` is called with the number of messages that no longer count against the prefetch limit. If the application
+    sets ``lease_ms``, it limits the processing time, and only the leases of prefetched messages are extended. If it is
+    None, leases have the group's duration and are extended until the message is settled.
     """
 
-    def __init__(self, settler: Callable[[int], Settler], freed: Callable[[], None], lease_ms: int | None) -> None:
+    def __init__(self, settler: Callable[[int], Settler], freed: Callable[[int], None], lease_ms: int | None) -> None:
         self._settler = settler
         self._freed = freed
         self._lease_ms = lease_ms
@@ -114,16 +114,22 @@ class Leases:
         lease = delivery.lease
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
-    def free_capacity(self, delivery: Delivery) -> None:
-        """Free the message's prefetch capacity. Its lease is still extended until it is settled."""
-        if delivery.uses_capacity and delivery in self._held:
-            delivery.uses_capacity = False
-            self._freed()
+    def free_capacity(self, deliveries: Iterable[Delivery]) -> None:
+        """Free the prefetch capacity of messages. Their leases are still extended until they are settled."""
+        held, count = self._held, 0
+        for delivery in deliveries:
+            if delivery.uses_capacity and delivery in held:
+                delivery.uses_capacity = False
+                count += 1
+        if count:
+            self._freed(count)
 
-    def forget(self, delivery: Delivery) -> None:
-        """Stop tracking a message that is settled, or that another process will settle."""
-        self.free_capacity(delivery)
-        self._held.pop(delivery, None)
+    def forget(self, *deliveries: Delivery) -> None:
+        """Stop tracking messages that are settled, or that another process will settle."""
+        self.free_capacity(deliveries)
+        remove = self._held.pop
+        for delivery in deliveries:
+            remove(delivery, None)
 
     def abandon(self, delivery: Delivery) -> bool:
         """Handle a message that the application dropped without settling it.

@@ -14,6 +14,9 @@ IDLE_S = 1.0
 """An application that has not asked for a message for this many seconds counts as busy, and its prefetched messages are
 released.
 """
+SPLIT_MIN = 256
+"""The smallest number of messages to which a poll is limited so that it overlaps with processing. A poll costs as much
+CPU time as one or two hundred messages in it, so smaller ones would lose more than they gain."""
 WEIGHT = 1 / 16
 """Weight of the newest measurement in the mean time for a message."""
 
@@ -59,6 +62,12 @@ class Demand:
             return self.asking - unstarted
         return self.asking + self._may_ask + self._ahead - unstarted
 
+    @property
+    def poll_max(self) -> int:
+        """The maximum number of messages to request at once. With half of the limit, the leader leases one half while
+        the application processes the other."""
+        return max(SPLIT_MIN, self.most // 2)
+
     def is_due(self, wanted: int, unstarted: int) -> bool:
         """Return whether to fetch `wanted` messages now, because a task is waiting or half of the prefetched messages
         are used. A response with one message costs as much as a response with many.
@@ -71,12 +80,13 @@ class Demand:
         """Whether the application is fast enough to take surplus messages soon."""
         return self._ahead > 0 and not self._is_idle
 
-    def ask(self, now: float) -> None:
-        """Record that an application task asks for a message."""
+    def ask(self, now: float, tasks: int = 1) -> None:
+        """Record that this many application tasks each ask for a message."""
         if self._adapts and not self._may_ask:
             took_s = now - self._given
-            self._work_s += (took_s - self._work_s) * (WEIGHT if self._work_s else 1)
-            self._ahead = min(PREFETCH_MAX, 2 * self._ahead + 1, int(AHEAD_S / max(self._work_s, 1e-6)))
+            self._work_s += (took_s - self._work_s) * (1 - (1 - WEIGHT) ** tasks if self._work_s else 1)
+            doubled = (self._ahead + 1) * 2 ** min(tasks, PREFETCH_MAX.bit_length()) - 1
+            self._ahead = min(PREFETCH_MAX, doubled, int(AHEAD_S / max(self._work_s, 1e-6)))
         self._seen, self._is_idle = now, False
 
     def give(self, now: float) -> None:

@@ -7,9 +7,10 @@ error is retriable.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from raftmq.client._net import convert
@@ -28,6 +29,8 @@ IN_FLIGHT_MAX = 2
 """The limit on requests in flight per partition. Further messages are collected for the next request."""
 TOKENS_MAX = 1_000
 """The maximum number of tokens in a request, not counting those that must go with the last one."""
+POLL_WAIT_S = 0.02
+"""The longest time that background acknowledgements wait for a poll in flight, so that the next poll can carry them."""
 ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
 """The broker's size limits, in bytes, for an error text and for the reason for parking."""
 
@@ -87,17 +90,40 @@ class SettleCallback(Protocol):
     def set_exception(self, error: BaseException, /) -> None: ...
 
 
+Results = Mapping[int, SettleResult | BaseException]
+"""The results of messages that were settled together, by position. Those that simply succeeded are left out."""
+
+
 class PendingSettle(NamedTuple):
-    """A message that is waiting to be settled."""
+    """One or more messages that are waiting to be settled in the same request."""
 
     options: SettleOptions
-    token: bytes
-    processed_key: bytes
-    callback: SettleCallback
+    tokens: Sequence[bytes]
+    report: Callable[[Results], None]
+    """Called once, when the request has ended."""
+    processed_key: bytes = b""
+    """The deduplication key of a single message."""
     is_doubtful: bool = False
-    """Whether a failed request may have settled the message."""
-    is_joined: bool = False
-    """Whether the message must go in the same request as the one before it."""
+    """Whether a failed request may have settled the messages."""
+
+
+def tokens_of(pending: Sequence[PendingSettle]) -> list[bytes]:
+    tokens: list[bytes] = []
+    for one in pending:
+        tokens += one.tokens
+    return tokens
+
+
+def _complete(callbacks: Sequence[SettleCallback], results: Results) -> None:
+    """Pass each message's result to its own callback."""
+    for position, callback in enumerate(callbacks):
+        if callback.done():
+            continue
+        result = results.get(position, _SETTLED)
+        if isinstance(result, BaseException):
+            callback.set_exception(result)
+        else:
+            callback.set_result(result)
 
 
 class Settler:
@@ -114,6 +140,10 @@ class Settler:
         self._calls: set[asyncio.Task[None]] = set()
         self._piggybacks = True
         """Whether acknowledgements are piggybacked on polls. This stops once a node ignores them."""
+        self._is_polling = False
+        """Whether a poll that does not wait for messages is in flight, so that the next one is likely to follow
+        soon."""
+        self._poll_wait: asyncio.TimerHandle | None = None
 
     def settle(
         self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
@@ -122,7 +152,7 @@ class Settler:
         answered."""
         options = SettleOptions(kind, delay_ms, reason, error)
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(options, token, processed_key, callback))
+        self._pending.append(PendingSettle(options, (token,), partial(_complete, (callback,)), processed_key))
         self._wake()
         return callback
 
@@ -132,18 +162,22 @@ class Settler:
         The future raises the same errors as that of `settle`.
         """
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(_UNDELIVERED, token, b"", callback))
+        self._pending.append(PendingSettle(_UNDELIVERED, (token,), partial(_complete, (callback,))))
         self._wake()
         return callback
 
-    def ack(self, token: bytes, callback: SettleCallback) -> None:
-        """Acknowledge a message, and report the result to `callback`, which is faster and cheaper than a future."""
-        self._pending.append(PendingSettle(_ACK, token, b"", callback))
-        self._wake()
+    def ack_batch(self, tokens: Sequence[bytes], report: Callable[[Results], None]) -> None:
+        """Acknowledge up to TOKENS_MAX messages in the background, and call `report` once for all of them."""
+        self._pending.append(PendingSettle(_ACK, tokens, report))
+        if not self._is_polling:
+            self._wake()
+        elif self._poll_wait is None:
+            self._poll_wait = asyncio.get_running_loop().call_later(POLL_WAIT_S, self._end_poll_wait)
 
     def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
-        """Acknowledge several messages as `ack` does, in one request and in this order."""
-        self._pending += [PendingSettle(_ACK, token, b"", to, is_joined=at > 0) for at, (token, to) in enumerate(acks)]
+        """Acknowledge messages in one request and in this order, and report each result to the message's callback."""
+        tokens, callbacks = [token for token, _ in acks], [callback for _, callback in acks]
+        self._pending.append(PendingSettle(_ACK, tokens, partial(_complete, callbacks)))
         self._wake()
 
     async def extend(
@@ -219,8 +253,9 @@ class Settler:
         """
         if not self._piggybacks:
             return []
+        self._is_polling = True
         acks = [pending for pending in self._pending if pending.options == _ACK and not pending.processed_key]
-        if len(acks) > TOKENS_MAX:
+        if sum([len(pending.tokens) for pending in acks]) > TOKENS_MAX:
             return []
         self._remove(acks)
         return acks
@@ -229,6 +264,7 @@ class Settler:
         """Complete the acknowledgements that were piggybacked on a poll, or resend them if an older node
         ignored them.
         """
+        self._end_poll_wait()
         if response.HasField("acked"):
             _resolve(messages, response.acked, doubtful=False)
         elif messages:
@@ -237,12 +273,20 @@ class Settler:
 
     def not_acked(self, messages: Sequence[PendingSettle]) -> None:
         """Requeue the acknowledgements of a failed poll, to be sent in a request of their own."""
-        if messages:
-            self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
+        self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
+        self._end_poll_wait()
+
+    def _end_poll_wait(self) -> None:
+        self._is_polling = False
+        if self._poll_wait is not None:
+            self._poll_wait.cancel()
+            self._poll_wait = None
+        if self._pending:
             self._wake()
 
     async def drained(self) -> None:
         """Wait until every pending settlement has succeeded or failed."""
+        self._end_poll_wait()
         while self._pending or self._calls:
             if self._calls:
                 await asyncio.wait(set(self._calls))
@@ -262,8 +306,12 @@ class Settler:
         self._is_due = False
         while self._pending and len(self._calls) < IN_FLIGHT_MAX:
             options = self._pending[0].options
-            alike = [pending for pending in self._pending if pending.options == options]
-            del alike[next((at for at in range(TOKENS_MAX, len(alike)) if not alike[at].is_joined), len(alike)) :]
+            alike, count = [], 0
+            for pending in self._pending:
+                if pending.options == options:
+                    alike.append(pending)
+                    if (count := count + len(pending.tokens)) >= TOKENS_MAX:
+                        break
             self._remove(alike)
             call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
             self._calls.add(call)
@@ -283,7 +331,7 @@ class Settler:
             self._wake()
 
     async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
-        tokens, keys = [message.token for message in messages], [message.processed_key for message in messages]
+        tokens, keys = tokens_of(messages), [one.processed_key for one in messages for _ in one.tokens]
         try:
             select, request = settle_request(self._topic, self._group, options, tokens, keys)
             response, doubtful = await self._call(select, request)
@@ -294,9 +342,9 @@ class Settler:
                 await asyncio.gather(self._settle(options, messages[:half]), self._settle(options, messages[half:]))
                 return
             for message in messages:
-                if not message.callback.done():
-                    doubt = OutcomeTracker(message.is_doubtful)
-                    message.callback.set_exception(doubt.of(error).copy() if isinstance(error, RaftmqError) else error)
+                doubt = OutcomeTracker(message.is_doubtful)
+                errors = [doubt.of(error).copy() if isinstance(error, RaftmqError) else error for _ in message.tokens]
+                message.report(dict(enumerate(errors)))
             if not isinstance(error, RaftmqError):
                 raise
             return
@@ -325,19 +373,20 @@ class Settler:
 
 
 def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
-    """Complete the callbacks of `messages` with their results, by position in `response`."""
+    """Report the results of `messages`, which `response` lists by the position of their tokens in the request."""
     refused = {failure.position: failure.error for failure in response.failures}
     known = set(getattr(response, "already_processed", ()))
     ended = set(getattr(response, "at_end", ()))
-    for position, message in enumerate(messages):
-        if message.callback.done():
-            continue
-        if position in refused:
-            message.callback.set_exception(_rejection(refused[position], doubtful or message.is_doubtful))
-        elif position in known or position in ended:
-            message.callback.set_result(SettleResult(position in known, position in ended))
-        else:
-            message.callback.set_result(_SETTLED)
+    first = 0
+    for message in messages:
+        results: dict[int, SettleResult | BaseException] = {}
+        for position in range(first, first + len(message.tokens)) if refused or known or ended else ():
+            if position in refused:
+                results[position - first] = _rejection(refused[position], doubtful or message.is_doubtful)
+            elif position in known or position in ended:
+                results[position - first] = SettleResult(position in known, position in ended)
+        first += len(message.tokens)
+        message.report(results)
 
 
 def _rejection(error: Any, doubtful: bool) -> RaftmqError:

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
 from math import ceil, floor, inf
+from operator import methodcaller
 from typing import TYPE_CHECKING
 
 import structlog
@@ -65,6 +66,7 @@ from raftmq.node.replica.queues.requests import (
     ReceiveRequest,
     SettleRequest,
     by_lease,
+    first_deliveries,
 )
 from raftmq.node.replica.queues.settings import age_of, settings_of
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
@@ -82,6 +84,7 @@ GRANT_TIMEOUT_MS = 5_000
 PAUSED_RETRY_MS = 1_000
 UNREADABLE = "UNREADABLE"
 """The reason given for parking a record whose batch does not match its header."""
+_byte_size = methodcaller("ByteSize")
 
 
 class QueueGroupLeader:
@@ -251,6 +254,8 @@ class QueueGroupLeader:
         help. A record that is no longer in the log has left the lease, through a seek or because the lease ended;
         otherwise it would be held outside the log.
         """
+        if (whole := self._cached_deliveries(granted, max_bytes)) is not None:
+            return whole
         deliveries: list[Delivery] = []
         unreadable: list[int] = []
         offsets = iter(granted.offsets)
@@ -283,6 +288,26 @@ class QueueGroupLeader:
             error = "the batch is broken"
             self._submit(Settle(self.queue, lease, secret, SettleKind.PARK, unreadable, reason=UNREADABLE, error=error))
         self._release(granted, secret, list(offsets))
+        return deliveries
+
+    def _cached_deliveries(self, granted: Granted, max_bytes: int) -> list[Delivery] | None:
+        """Return what ``_deliver`` would, without a Python step for each message, in the common case: the first
+        delivery of consecutive records that are in the cache and within `max_bytes`. Return None otherwise."""
+        offsets = granted.offsets
+        if not offsets or granted.again or offsets != list(range(offsets[0], offsets[0] + len(offsets))):
+            return None
+        deliveries: list[Delivery] = []
+        first, end = offsets[0], offsets[-1] + 1
+        while first < end:
+            batch = self.leader.records.known(Offset(first))
+            if batch is None or not batch.is_readable:
+                return None
+            records = batch.records[first - batch.base_offset : end - batch.base_offset]
+            max_bytes -= sum(map(_byte_size, records))
+            if max_bytes <= 0:
+                return None
+            deliveries += first_deliveries(granted.lease, first, records, batch.wall_ms, granted.wall_ms)
+            first += len(records)
         return deliveries
 
     def _release(self, granted: Granted, secret: bytes, offsets: Sequence[int]) -> None:

@@ -160,9 +160,12 @@ class QueueLeader:
 
     async def execute(self, op: QueueOp, enlistment: Enlistment | None = None) -> QueueAnswer:
         """Submit `op` and return its result. Raises NotLeader (nothing was done), LeadershipLost or Overloaded."""
+        return await self._submitted(op, enlistment)
+
+    def _submitted(self, op: QueueOp, enlistment: Enlistment | None) -> asyncio.Future[QueueAnswer]:
         answer: asyncio.Future[QueueAnswer] = self._loop.create_future()
         self.submit(op, partial(complete_future, answer), enlistment)
-        return await answer
+        return answer
 
     async def execute_all(
         self, ops: Sequence[QueueOp], timeout_ms: int, enlistment: Enlistment | None = None
@@ -172,7 +175,7 @@ class QueueLeader:
             async with asyncio.timeout(timeout_ms / 1000):
                 if len(ops) == 1:
                     return [await self.execute(ops[0], enlistment)]
-                answers = await asyncio.gather(*(self.execute(op, enlistment) for op in ops), return_exceptions=True)
+                answers = await asyncio.gather(*[self._submitted(op, enlistment) for op in ops], return_exceptions=True)
         except TimeoutError:
             raise DeadlineExceeded("the queue operation was appended, but not committed in time") from None
         errors = [answer for answer in answers if isinstance(answer, BaseException)]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import groupby
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import count, groupby, repeat
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -57,6 +58,14 @@ class Delivery(NamedTuple):
     """When it was appended."""
     first_ms: int = 0
     """When it was first delivered, or 0 if unknown."""
+
+
+def first_deliveries(
+    lease: int, offset: int, records: Sequence[types_pb2.Record], wall_ms: int, now_ms: int
+) -> Iterator[Delivery]:
+    """Return the first deliveries of consecutive records from `offset` on, without a Python call for each."""
+    fields = zip(repeat(lease), count(offset), records, repeat(1), repeat(0), repeat(wall_ms), repeat(now_ms))
+    return map(partial(tuple.__new__, Delivery), fields)
 
 
 @frozen
