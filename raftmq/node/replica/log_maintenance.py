@@ -17,6 +17,9 @@ need the entries::
 
 An entry and its payload are removed together. So at any time an entry can be sent whole, or not at all, and a
 follower needs either appends or a snapshot, never something in between.
+
+A leader checks a log for records to remove only after the log or its settings have changed, or when its oldest extent
+reaches the age limit (``_idle_for_ms``). So idle partitions cost nothing.
 """
 
 from __future__ import annotations
