@@ -22,8 +22,8 @@ from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAck
 from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
 from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client._queue.prefetch import Demand
-from raftmq.client._queue.settling import TOKENS_MAX, Results, Settler, SettleResult, tokens_of
 from raftmq.client._queue.settling import AckReceipt as AckReceipt
+from raftmq.client._queue.settling import Results, Settler, SettleResult, tokens_of
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
@@ -43,7 +43,7 @@ ENDING_MS = 2_000
 """How long a closing worker tries to recover the messages of its last polls. Any others are redelivered when their
 leases expire.
 """
-_delivery_of, _token_of = attrgetter("delivery"), attrgetter("token")
+_delivery_of = attrgetter("delivery")
 
 
 @dataclass(frozen=True, slots=True)
@@ -665,24 +665,20 @@ class _WorkerSource:
         self._worker._leases.free_capacity(map(_delivery_of, messages))
 
     def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
-        by_partition = defaultdict[int, list[QueueMessage]](list)
+        by_partition: dict[int, list[QueueMessage]] = defaultdict(list)
         for message in messages:
             if message._key_run is None:
                 by_partition[message.partition].append(message)
             else:
-                message._key_run.acknowledge(message, _Acknowledgement(partial(self._settled, [message], report)))
+                message._key_run.acknowledge(message, _Acknowledgement(partial(report, [message])))
         for partition, some in by_partition.items():
-            settler = self._worker._settler(partition)
-            for first in range(0, len(some), TOKENS_MAX):
-                batch = some[first : first + TOKENS_MAX]
-                settler.ack_batch([*map(_token_of, batch)], partial(self._settled, batch, report))
+            self._worker._settler(partition).ack_batch(some, report)
 
-    def _settled(self, messages: Sequence[QueueMessage], report: OnAcknowledged, results: Results) -> None:
-        """Do what `QueueMessage.settled` does for a whole batch, whose messages are in no key run any more."""
+    def settled(self, messages: Sequence[QueueMessage]) -> None:
+        # This is `QueueMessage.settled` for a whole batch, whose messages have left their key runs in `acknowledge`.
         for message in messages:
             message.is_settled, message._settle_error = True, None
         self._worker._leases.forget(*map(_delivery_of, messages))
-        report(messages, results)
 
 
 class _Acknowledgement:

@@ -62,6 +62,9 @@ class MessageSource(Protocol):
     def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
         """Acknowledge `messages` in the background. `report` receives each of them once, alone or with others."""
 
+    def settled(self, messages: Sequence[QueueMessage]) -> None:
+        """Stop tracking messages whose acknowledgement has succeeded or failed."""
+
 
 class MessageHandler:
     """Passes the messages of `source` to `handle`, up to `concurrency` at a time."""
@@ -82,6 +85,8 @@ class MessageHandler:
         self._acks_in_flight = 0
         """The number of acknowledgements in flight."""
         self._acks_done = asyncio.Event()
+        self._report = self._acknowledged
+        """Always the same object, so that acknowledgements of several calls can share a batch."""
         self._is_stopping = False
         self._exit: BaseException | None = None
         """The exception, such as SystemExit, with which the handler exited the application."""
@@ -145,10 +150,12 @@ class MessageHandler:
                 self._free(1)
                 await self._hand_back(message, error)
                 return
-            if not self._finished:
+            self._finished.append(message)
+            if len(self._finished) == self._working:
+                self._finish()
+            elif len(self._finished) == 1:
                 self._loop.call_soon(self._finish)
                 self._source.changed.set()  # `run` then wakes up right after `_finish`
-            self._finished.append(message)
         finally:
             del self._tasks[message]
 
@@ -162,7 +169,7 @@ class MessageHandler:
             self._source.free_capacity(finished)
         if unsettled := [message for message in finished if message._needs_ack]:
             self._acks_in_flight += len(unsettled)
-            self._source.acknowledge(unsettled, self._acknowledged)
+            self._source.acknowledge(unsettled, self._report)
 
     async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
         """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
@@ -185,6 +192,7 @@ class MessageHandler:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 
     def _acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
+        self._source.settled(messages)
         for position, result in results.items():
             if isinstance(result, BaseException):  # the message is redelivered, and processing continues
                 _log.warning("%r was not handled: %r", messages[position], result)

@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from operator import attrgetter
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from raftmq.client._net import convert
 from raftmq.client._net.connection import NodeChannel
@@ -107,6 +108,24 @@ class PendingSettle(NamedTuple):
     """Whether a failed request may have settled the messages."""
 
 
+class HasToken(Protocol):
+    token: bytes
+
+
+MessageT = TypeVar("MessageT", bound=HasToken)
+
+
+class _Batch(NamedTuple):
+    """Background acknowledgements that share one `PendingSettle`, and that grow until a request takes them."""
+
+    messages: list[Any]
+    tokens: list[bytes]
+    report: Callable[[Any, Results], None]
+
+
+_token_of = attrgetter("token")
+
+
 def tokens_of(pending: Sequence[PendingSettle]) -> list[bytes]:
     tokens: list[bytes] = []
     for one in pending:
@@ -136,6 +155,7 @@ class Settler:
         self._partition = partition
         self._timeout_ms = timeout_ms
         self._pending: list[PendingSettle] = []
+        self._batch: _Batch | None = None
         self._is_due = False
         self._calls: set[asyncio.Task[None]] = set()
         self._piggybacks = True
@@ -166,9 +186,18 @@ class Settler:
         self._wake()
         return callback
 
-    def ack_batch(self, tokens: Sequence[bytes], report: Callable[[Results], None]) -> None:
-        """Acknowledge up to TOKENS_MAX messages in the background, and call `report` once for all of them."""
-        self._pending.append(PendingSettle(_ACK, tokens, report))
+    def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
+        """Acknowledge messages in the background. `report` receives each of them once, with others of its request."""
+        if len(messages) > TOKENS_MAX:
+            for first in range(0, len(messages), TOKENS_MAX):
+                self.ack_batch(messages[first : first + TOKENS_MAX], report)
+            return
+        batch = self._batch
+        if batch is None or batch.report is not report or len(batch.tokens) + len(messages) > TOKENS_MAX:
+            batch = self._batch = _Batch([], [], report)
+            self._pending.append(PendingSettle(_ACK, batch.tokens, partial(report, batch.messages)))
+        batch.messages.extend(messages)
+        batch.tokens.extend(map(_token_of, messages))
         if not self._is_polling:
             self._wake()
         elif self._poll_wait is None:
@@ -319,6 +348,7 @@ class Settler:
 
     def _remove(self, taken: Sequence[PendingSettle]) -> None:
         """Remove the messages that a request has taken from the pending list."""
+        self._batch = None
         if len(taken) == len(self._pending):
             self._pending = []
         elif taken:

@@ -39,12 +39,10 @@ async def test_nothing_is_kept_of_a_partition_that_is_led_here_no_more() -> None
     log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas)
     host = LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
     queues = host.leader(GROUP)
-    host.expire()
     assert host.leaders == {GROUP: queues}
     others = [node for node in world.nodes if node != leader]
     world.cut = {(NodeId(leader), node) for node in others} | {(node, NodeId(leader)) for node in others}
-    assert world.run(20_000, lambda: not world.group(leader).is_leader)
-    host.expire()
+    assert world.run(20_000, lambda: world.group(leader).leadership is None)
     assert queues.is_closed
     assert host.leaders == {}
 
