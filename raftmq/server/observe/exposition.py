@@ -14,23 +14,26 @@ from itertools import accumulate
 from prometheus_client.utils import floatToGoString
 
 from raftmq.common.histogram import Spread
-from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.metrics import Kind, Readings
+
+_number: Callable[[float], str] = floatToGoString
 
 
 def render(readings: Readings) -> bytes:
     """Return the text of all metrics that have a value."""
     # Most label values and numbers occur many times. The caches last for one scrape.
-    escape, number = lru_cache(None, typed=True)(_escape), lru_cache(None)(floatToGoString)
+    escape, number = lru_cache(None, typed=True)(_escape), lru_cache(None)(_number)
     lines: list[str] = []
     for metric, series in readings:
         help_text = metric.help.replace("\\", r"\\").replace("\n", r"\n")
         lines.append(f"# HELP {metric.name} {help_text}\n# TYPE {metric.name} {metric.kind.value}\n")
-        line = _line_format(metric.name, metric.labels)
-        for labels, value in series:
-            if isinstance(value, Spread):
-                lines += _histogram(metric.name, metric.labels, [*map(escape, labels)], value)
-            else:
-                lines.append(line(number(value), *map(escape, labels)))
+        labels, values = zip(*series, strict=True)
+        if metric.kind is Kind.HISTOGRAM:
+            for own, spread in zip(labels, values, strict=True):
+                lines += _histogram(metric.name, metric.labels, [*map(escape, own)], spread)
+        else:  # by column, so that no Python code runs for each series
+            columns = [map(escape, column) for column in zip(*labels, strict=True)]
+            lines += map(_line_format(metric.name, metric.labels), map(number, values), *columns)
     return "".join(lines).encode()
 
 
@@ -44,9 +47,9 @@ def _histogram(name: str, labels: Sequence[str], values: Sequence[str], spread: 
     """Yield the cumulative buckets, the count and the sum of one series."""
     bucket = _line_format(f"{name}_bucket", (*labels, "le"))
     for bound, count in zip((*spread.bounds, "+Inf"), accumulate(spread.counts), strict=True):
-        yield bucket(floatToGoString(count), *values, bound)
-    yield _line_format(f"{name}_count", labels)(floatToGoString(sum(spread.counts)), *values)
-    yield _line_format(f"{name}_sum", labels)(floatToGoString(spread.total), *values)
+        yield bucket(_number(count), *values, bound)
+    yield _line_format(f"{name}_count", labels)(_number(sum(spread.counts)), *values)
+    yield _line_format(f"{name}_sum", labels)(_number(spread.total), *values)
 
 
 def _escape(label_value: object) -> str:

@@ -204,8 +204,7 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
     under_replicated = refusing = waiting = 0
     for replica in node_core.replicas.groups.values():
         leadership = node_core.replicas.leadership(replica.id)
-        described = _place(replica.id, image)
-        if leadership is None or not leadership.current or described is None:
+        if leadership is None or not leadership.current or (described := _place(replica.id, image)) is None:
             continue
         topic, partition, min_in_sync = described
         in_sync = len(leadership.announced or ())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from operator import add
 from typing import NamedTuple
 
@@ -44,12 +43,12 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     entries, so that a group's numbers are consistent. It costs microseconds for each group of a replica, however many
     records the group has."""
     image, held = node_core.controller.image, 0
-    sums, violations = dict[Place, Levels](), Counter[Place]()
+    sums, violations = dict[Place, Levels](), dict[Place, int]()
     for group_id, replica in node_core.replicas.groups.items():
         machine = replica.machine
-        if not isinstance(machine, PartitionMachine) or not machine.queues or group_id not in image.groups:
+        if not isinstance(machine, PartitionMachine) or not machine.queues or not (place := image.groups.get(group_id)):
             continue
-        topic, is_led = image.groups[group_id][0], replica.is_leader
+        topic, is_led = place[0], replica.is_leader
         held += machine.queues.held.bytes if is_led else 0
         counted = {}
         for queue_id, group in machine.queues.groups.items():
@@ -58,13 +57,13 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
                 continue
             labels = (topic, known.name)
             counted[queue_id] = labels, group.counters
-            violations[labels] += _is_violated(replica, group, known.name)
+            violations[labels] = violations.get(labels, 0) + _is_violated(replica, group, known.name)
             if is_led:
                 hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
                 log_tick = log_tick_now(replica, machine, node_core.queues.clock) if group.breaker_until else 0
                 levels = levels_of(group, machine.next_offset - group.frontier - hidden, log_tick)
                 sums[labels] = Levels(*map(add, sums[labels], levels)) if labels in sums else levels
-        if replica.can_serve():
+        if is_led and replica.can_serve():
             outcomes.read(replica, counted)
     readings.put(metrics.QUEUE_HELD, held)
     readings.put_all(metrics.QUEUE_VIOLATIONS, sorted(violations.items()))

@@ -70,7 +70,7 @@ def test_a_quantile_is_of_what_came_since() -> None:
 async def test_the_first_cpu_sample_excludes_the_start_of_the_process() -> None:
     ticks = iter((0, 0, 10_000))
     cpu_s = iter((40.0, 41.0))
-    node: Any = SimpleNamespace(image=MetadataImage(), replicas=SimpleNamespace(groups={}))
+    node: Any = SimpleNamespace(image=MetadataImage(), replicas=SimpleNamespace(led={}))
     clock: Any = SimpleNamespace(tick=lambda: next(ticks), wall_ms=lambda: 0)
     activity = Activity(node, node, node, clock, measure=lambda: Usage(next(cpu_s)))
     sampling = asyncio.create_task(activity.run())

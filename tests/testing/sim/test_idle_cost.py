@@ -103,4 +103,4 @@ def test_a_scrape_takes_few_steps_per_queue(costs: tuple[Cost, Cost]) -> None:
     few, many = costs
     steps = (total_steps(many.scrape) - total_steps(few.scrape)) / (MANY - FEW)
     print(f"{steps:.0f} steps per queue, on all nodes together")
-    assert 1_000 < steps < 6_000, describe(many.scrape).rpartition("\n\n")[2]
+    assert 1_000 < steps < 4_500, describe(many.scrape).rpartition("\n\n")[2]
