@@ -62,8 +62,8 @@ class AccessRules:
         """Return whether these rules allow `user` to perform `operation`. They must include all rules for that user."""
         if not self.are_enforced or user in self.administrators:
             return True
-        asked = _to_rule(AccessRule(user, resource, name, [operation]))
-        rules = with_rules({}, [_to_rule(rule) for rule in self.rules])
+        asked = to_rule(AccessRule(user, resource, name, [operation]))
+        rules = with_rules({}, [to_rule(rule) for rule in self.rules])
         found = rights(rules, user, asked.resource, "" if resource == "cluster" else name)
         return bool(found & asked.allow)
 
@@ -110,7 +110,7 @@ class RuleAdmin(ClientPart):
     async def _change(
         self, select: Select[Any, Any], make: Callable[..., Any], rules: Iterable[AccessRule], timeout_ms: int
     ) -> tuple[AccessRule, ...]:
-        wanted = [rule_to_proto(_to_rule(rule)) for rule in rules]
+        wanted = [rule_to_proto(to_rule(rule)) for rule in rules]
         found: list[AccessRule] = []
         for start in range(0, len(wanted) or 1, REQUEST_MAX):
             request = make(rules=wanted[start : start + REQUEST_MAX])
@@ -151,7 +151,7 @@ def from_rule(rule: Rule) -> AccessRule:
     return AccessRule(rule.user, resource, rule.name, tuple(names(rule.allow)), tuple(names(rule.deny)))
 
 
-def _to_rule(rule: AccessRule) -> Rule:
+def to_rule(rule: AccessRule) -> Rule:
     """Convert a rule to its internal form. Raises InvalidArgument."""
     if rule.resource not in RESOURCES:
         raise InvalidArgument(f"{rule.resource!r} is not one of {', '.join(RESOURCES)}", field="resource")

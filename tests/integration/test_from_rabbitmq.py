@@ -146,7 +146,9 @@ async def test_a_virtual_host_that_an_earlier_release_imported_gets_no_twin(
 ) -> None:
     shop = {"queues": [{"name": "orders", "vhost": "shop"}]}
     assert (await imported(command, shop, "--into", "/"))["made"]["queues"] == 1
-    again = await command("rabbitmq", "import", "-", stdin=json.dumps(shop).encode())
+    assert (await imported(command, shop))["present"]["queues"] == 1
+    both = {"queues": [*shop["queues"], {"name": "orders", "vhost": "test"}]}
+    again = await command("rabbitmq", "import", "-", "--vhost", "test", stdin=json.dumps(both).encode())
     assert (again.code, "--into /" in again.err) == (REFUSED, True)
     assert (await imported(command, shop, "--into", "/"))["present"]["queues"] == 1
     assert (await command("vhost", "create", "shop")).code == OK

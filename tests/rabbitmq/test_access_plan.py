@@ -13,6 +13,8 @@ import pytest
 from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.cli.commands.rabbitmq.definitions import Definitions
 from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
+from raftmq.cli.commands.rabbitmq.purge_permission import limit_purging
+from raftmq.cli.commands.rabbitmq.vhost_selection import earlier_import
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
@@ -93,6 +95,63 @@ def test_permissions_are_never_widened(vhost: str) -> None:
             assert access.permissions.may_use(ANN, VHOSTS[elsewhere]) == (elsewhere == "/")
         is_reported = any(what == "permissions" for what, _ in plan.changed)
         assert is_reported == (not {configure, write, read} <= {*EXACT})
+
+
+@pytest.mark.parametrize("vhost", ["/", "live"])
+@pytest.mark.parametrize("known", ["app_in", "app_xml"])
+@pytest.mark.parametrize("pattern", ["^app_", "^app_x", "^app_x4", "^app_x40_", "^(app_|app@)", "^(app_|app)"])
+def test_a_prefix_does_not_match_the_escaped_form_of_a_later_name(vhost: str, known: str, pattern: str) -> None:
+    plan = planned(permissions=[permission("ann", vhost, *[pattern] * 3)], queues=[queue(known, vhost=vhost)])
+    access, matches = Access(plan), matcher(pattern)
+    for name in ("app@host", "app host", known):
+        actions = access.actions(VHOSTS[vhost], name, name)
+        actions["purge"] = access.has(permissions.to_purge(VHOSTS[vhost].broker_name(name)))
+        assert {action for action, allowed in actions.items() if allowed != matches(name)} <= {"send"}, name
+    assert bool(plan.changed.keys() - planned(permissions=[permission("ann")]).changed.keys()) == (
+        "app)" not in pattern
+    )
+
+
+def test_a_prefix_that_ends_in_an_underscore_covers_later_queues() -> None:
+    access = Access(planned(permissions=[permission("ann", "/", "^app_", "^app_", ".*")]))
+    assert access.has(permissions.to_create("app_later", is_durable=True))
+    assert access.permissions.may_describe(ANN, Resource.TOPIC, "app_x40_host")
+
+
+def test_a_second_file_does_not_extend_the_permission_to_purge() -> None:
+    def after(first: Any, second: Any) -> AccessPlan:
+        plan = planned(permissions=[second])
+        limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
+        return plan
+
+    owner, reader = permission("ann", "/"), permission("ann", "live", "", "", ".*")
+    withheld = after(owner, reader)
+    assert not withheld.users["ann"].rules
+    assert "permissions" in {what for what, _ in withheld.left_out}
+    narrowed = after(reader, owner)
+    assert narrowed.users["ann"].rules[Resource.GROUP, "amqp"].allow == Operation.READ
+    assert [what for what, _ in narrowed.left_out] == ["permissions to purge queues"]
+    for second in (owner, permission("ann", "live"), permission("ann", "live", *["^app_"] * 3)):
+        assert after(owner, second).users["ann"].rules == planned(permissions=[second]).users["ann"].rules
+
+
+@pytest.mark.parametrize(
+    ("vhost", "present", "expected"),
+    [
+        ("live", {"orders", "mail"}, "live"),
+        ("test", {"orders", "mail"}, None),
+        ("live", {"orders"}, None),
+        ("live", set(), None),
+        (None, {"orders", "mail"}, None),
+    ],
+)
+def test_an_import_continues_in_the_default_virtual_host_only_if_that_merges_nothing(
+    vhost: str | None, present: set[str], expected: str | None
+) -> None:
+    live = [queue("orders", vhost="live"), queue("mail", vhost="live")]
+    both = Definitions.model_validate({"queues": [*live, queue("orders", vhost="test")]})
+    assert earlier_import(both, vhost, present) == expected
+    assert earlier_import(Definitions.model_validate({"queues": live}), None, present) == ("live" if present else None)
 
 
 def test_routing_key_limits_deny_the_exchange() -> None:

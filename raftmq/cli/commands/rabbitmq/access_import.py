@@ -12,8 +12,9 @@ from contextlib import suppress
 
 from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, PlannedUser
 from raftmq.cli.commands.rabbitmq.importing import AT_ONCE, ImportResult
+from raftmq.cli.commands.rabbitmq.purge_permission import limit_purging
 from raftmq.client import Client
-from raftmq.client.access_rules import AccessRule, AccessRules, from_rule
+from raftmq.client.access_rules import AccessRule, AccessRules, from_rule, to_rule
 from raftmq.errors import AlreadyExists, PermissionDenied, PreconditionFailed
 
 DEFAULT_ADMINISTRATOR = "admin"
@@ -35,6 +36,7 @@ async def import_access(client: Client, plan: AccessPlan, result: ImportResult, 
 
 async def _import(client: Client, plan: AccessPlan, result: ImportResult, dry_run: bool) -> None:
     existing, present = set(await client.users.list()), await client.admin.list_rules()
+    limit_purging(plan, map(to_rule, present.rules))
     granted = _grants(present.rules)
     users = dict(plan.users)
     new = [name for name, user in users.items() if user.make_verifiers is not None and name not in existing]

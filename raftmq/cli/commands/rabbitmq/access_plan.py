@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -23,7 +24,7 @@ from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
 from raftmq.cli.commands.rabbitmq.plan import Remarks, default_destination
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.callers import user_name_problem
-from raftmq.common.auth.rules import Operation, Resource, Rule
+from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.common.auth.scram import Verifier, make_verifiers
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.users import check_name
@@ -47,6 +48,13 @@ NARROWED = (
     "ACLs match only names and prefixes, so the pattern was narrowed: it covers the matching names in the file, but "
     "may miss later ones; add those with 'raftmq acl allow'"
 )
+ESCAPES_DENIED = (
+    "raftmq stores a name such as app@host as app_x40_host, so a prefix that ends in '_' was imported with a rule that "
+    "denies the names that continue with 'x'"
+)
+NO_PURGE = "purging needs 'delete' on the queue and 'alter' on the group amqp, which would allow more"
+_ESCAPE = re.compile(r"_x([0-9a-f]+_|[0-9a-f]*$)")
+"""Matches an escape sequence in a prefix, or the beginning of one at its end."""
 
 
 @dataclass
@@ -125,39 +133,60 @@ class _AccessPlanner:
 
     def _permission(self, permission: Permission) -> None:
         user, vhost = permission.user, self._vhosts[permission.vhost]
-        names = {verb: self._rule_names(permission, verb) for verb in _GRANTS}
+        names, denied = {}, {}
+        for verb in _GRANTS:
+            names[verb], denied[verb] = self._rule_names(permission, verb)
         if all(found == [vhost.wildcard] for found in names.values()):
             for resource, operations in _FULL_ACCESS.items():
                 self._add(user, resource, vhost.wildcard, operations)
         else:
+            # Denying `describe` would hide the names that another pattern allows, unless all patterns are the same.
+            deniable = ALL_OPERATIONS if _has_one_pattern(permission) else ALL_OPERATIONS & ~DESCRIBE
             for verb, grants in _GRANTS.items():
                 for resource, operations in grants.items():
                     for name in names[verb]:
                         self._add(user, resource, name, operations)
+                    for name in denied[verb] if operations & deniable else ():
+                        self._add(user, resource, name, deny=operations & deniable)
         if matcher(permission.write)(DEFAULT_EXCHANGE):
             self._add(user, Resource.TOPIC, vhost.wildcard, WRITE)
         if names["read"] and user in self._cannot_purge:
             self._add(user, Resource.GROUP, GROUP, READ)
-            why = "purging needs 'delete' on the queue and 'alter' on the group amqp, which would allow more"
-            self._plan.left_out.add("permissions to purge queues", why, user)
+            self._plan.left_out.add("permissions to purge queues", NO_PURGE, user)
         elif names["read"]:
             self._add(user, Resource.GROUP, GROUP, READ | ALTER)
 
-    def _rule_names(self, permission: Permission, verb: str) -> list[str]:
-        """Return the names and prefixes for the ACL rules that stand for one pattern of a permission."""
+    def _rule_names(self, permission: Permission, verb: str) -> tuple[list[str], list[str]]:
+        """Return the names and prefixes to allow for one pattern of a permission, and the prefixes to deny.
+
+        The prefix ``app_`` also matches ``app_x40_host``, the broker's name for ``app@host``, so ``app_x`` is denied.
+        If that would deny a name that the pattern is known to match, the prefix is replaced by the known names.
+        """
         pattern, vhost = getattr(permission, verb), self._vhosts[permission.vhost]
         found = expand(pattern)
         if found.is_everything:
-            return [vhost.wildcard]
-        known, matches = self._known_names[permission.vhost], matcher(pattern)
-        others = [vhost.broker_name(name) for name in known if not matches(name)]
-        prefixes = {prefix: rule for prefix in found.prefixes if (rule := _prefix_rule(vhost, prefix, others))}
-        if not found.is_complete or len(prefixes) < len(found.prefixes):
-            where = f"{verb} {pattern!r} of {permission.user} in {permission.vhost or '/'}"
+            return [vhost.wildcard], []
+        matched = {*found.names, *filter(matcher(pattern), self._known_names[permission.vhost])}
+        shortest = {one for one in found.prefixes if not one.startswith(tuple(found.prefixes - {one}))}
+        needed = [vhost.broker_name(name) for name in (*matched, *shortest)]
+        prefixes: dict[str, str] = {}
+        denied = []
+        for prefix in sorted(shortest):
+            if not (escaped := _escaped_prefix(vhost, prefix)):
+                continue
+            if prefix.endswith("_"):
+                if any(name.startswith(f"{escaped}x") for name in needed):
+                    continue
+                denied.append(f"{escaped}x*")
+            prefixes[prefix] = f"{escaped}*"
+        where = f"{verb} {pattern!r} of {permission.user} in {permission.vhost or '/'}"
+        if not found.is_complete or len(prefixes) < len(shortest):
             self._plan.changed.add("permissions", NARROWED, where)
+        if denied:
+            self._plan.changed.add("permissions", ESCAPES_DENIED, where)
         covered = NameSet(prefixes=frozenset(prefixes))
-        exact = (name for name in {*found.names, *filter(matches, known)} if name not in covered)
-        return sorted({*prefixes.values(), *map(vhost.broker_name, exact)})
+        exact = (name for name in matched if name not in covered)
+        return sorted({*prefixes.values(), *map(vhost.broker_name, exact)}), denied
 
     def _topic_permission(self, restriction: TopicPermission) -> None:
         """Deny what RabbitMQ limits to certain routing keys, because ACL rules cannot name routing keys."""
@@ -171,14 +200,10 @@ class _AccessPlanner:
                 self._plan.left_out.add("topic permissions", why, f"{verb} of {restriction.user} on {exchange}")
 
 
-def _prefix_rule(vhost: VirtualHost, prefix: str, others: Iterable[str]) -> str:
-    """Return the rule name for an AMQP prefix, or "" if it is too long or would match one of the names `others`.
-
-    That happens through escaping: ``w1_`` is a prefix of ``w1_x40_host``, the broker's name for ``w1@host``.
-    """
+def _escaped_prefix(vhost: VirtualHost, prefix: str) -> str:
+    """Return the broker's form of an AMQP prefix, or "" if it is too long or looks like an escaped name."""
     padded = vhost.broker_name(f"{prefix}zzz")
-    escaped = padded.removesuffix("zzz")
-    return "" if escaped == padded or any(name.startswith(escaped) for name in others) else f"{escaped}*"
+    return padded.removesuffix("zzz") if padded.endswith("zzz") and not _ESCAPE.search(prefix) else ""
 
 
 def _may_alter_group(permission: Permission) -> bool:
@@ -188,9 +213,13 @@ def _may_alter_group(permission: Permission) -> bool:
     """
     if expand(permission.configure).is_everything and expand(permission.read).is_everything:
         return True
-    return permission.configure == permission.read == permission.write and not matcher(permission.write)(
-        DEFAULT_EXCHANGE
-    )
+    return _has_one_pattern(permission)
+
+
+def _has_one_pattern(permission: Permission) -> bool:
+    """Return whether the three patterns are equal, and the default exchange gives no access to other queues."""
+    is_same = permission.configure == permission.read == permission.write
+    return is_same and not matcher(permission.write)(DEFAULT_EXCHANGE)
 
 
 def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:

@@ -72,14 +72,11 @@ async def import_definitions(
     """
     found = definitions.read(file, reading_of(encoding).encoding)
     vhosts = vhost_selection.selected(found, vhost, into)
-    plans = plans_of(found, vhosts)
-    access = AccessPlan() if skip_users else access_plan_of(found, vhosts, all_users=vhost is None)
     async with target.client() as client:
         with output.notices.status("importing"):
-            existing = await vhost_selection.existing_vhosts(client)
-            new = [one for one in vhosts.values() if one not in existing]
-            if into is None:
-                await vhost_selection.reject_earlier_import(client, found, new)
+            vhosts, new = await vhost_selection.destinations_of_import(client, found, vhosts, vhost, into)
+            plans = plans_of(found, vhosts)
+            access = AccessPlan() if skip_users else access_plan_of(found, vhosts, all_users=vhost is None)
             outcome = await carry_out(client, plans, new, dry_run=dry_run)
             await import_access(client, access, outcome, dry_run=dry_run)
     _show(*_remarks(found, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)

@@ -1,10 +1,14 @@
 """Decides which virtual host of the cluster receives the queues and messages of a RabbitMQ virtual host.
 
 A virtual host keeps its name. Earlier releases had only ``/`` and imported any virtual host into it, so the
-applications of such a cluster use ``/``. Its queues must not silently get twins that no application consumes.
+applications of such a cluster use ``/``. A repeated import therefore continues there, because no application would
+consume from a second set of queues.
 """
 
 from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
 
 from raftmq.cli import output
 from raftmq.cli.commands.rabbitmq.definitions import Definitions
@@ -42,18 +46,48 @@ async def existing_vhosts(client: Client) -> set[VirtualHost]:
         return {DEFAULT_VHOST}
 
 
-async def reject_earlier_import(client: Client, definitions: Definitions, new: list[VirtualHost]) -> None:
-    """Raise CommandError if a virtual host that is about to be created seems to have been imported into ``/``."""
-    if not new:
-        return
-    in_default = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
-    in_default -= {DEFAULT_VHOST.broker_name(queue.name) for queue in definitions.queues if queue.vhost == "/"}
+async def destinations_of_import(
+    client: Client, definitions: Definitions, vhosts: dict[str, VirtualHost], vhost: str | None, into: str | None
+) -> tuple[dict[str, VirtualHost], list[VirtualHost]]:
+    """Adapt the selected `vhosts` to the cluster, and return them with those to create. Raises CommandError."""
+    existing = await existing_vhosts(client)
+    new = [one for one in vhosts.values() if one not in existing]
+    if into is not None or not new:
+        return vhosts, new
+    queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
+    if existing == {DEFAULT_VHOST} and (earlier := earlier_import(definitions, vhost, queues)):
+        notice = f"the queues of virtual host {earlier} are already in /, so the import continues there"
+        output.notice(output.printable(f"{notice}; to keep them separate, use --into {earlier}"))
+        return {earlier: DEFAULT_VHOST}, []
+    _reject_duplicates(definitions, new, queues)
+    return vhosts, new
+
+
+def earlier_import(definitions: Definitions, vhost: str | None, queues: Collection[str]) -> str | None:
+    """Return the virtual host that an earlier release would select, if it was evidently imported into ``/``.
+
+    That is the case if the cluster's `queues` include one that only this virtual host has in the file, and none that
+    only others have.
+    """
+    used = definitions.used_vhosts
+    chosen = vhost if vhost is not None else used[0] if len(used) == 1 else "/"
+    owners = defaultdict[str, set[str]](set)
+    for queue in definitions.queues:
+        if DEFAULT_VHOST.broker_name(queue.name) in queues:
+            owners[queue.name].add(queue.vhost or chosen)
+    is_only_owner = {chosen} in owners.values() and all(chosen in found for found in owners.values())
+    return chosen if chosen != "/" and is_only_owner else None
+
+
+def _reject_duplicates(definitions: Definitions, new: list[VirtualHost], queues: set[str]) -> None:
+    """Raise CommandError if a virtual host that is about to be created may have been imported into ``/``."""
+    in_default = queues - {DEFAULT_VHOST.broker_name(queue.name) for queue in definitions.queues if queue.vhost == "/"}
     names = {vhost.name for vhost in new}
     for queue in definitions.queues:
         name = queue.vhost or new[0].name
         if name in names and DEFAULT_VHOST.broker_name(queue.name) in in_default:
             raise CommandError(
-                f"queue {queue.name} of virtual host {name} already exists in /, where earlier releases imported it",
+                f"queue {queue.name} of virtual host {name} already exists in /, perhaps from an earlier import",
                 hint="add --vhost NAME --into / to keep using those queues, or create the virtual host first with "
                 "'raftmq vhost create'",
                 code=ExitCode.REFUSED,

@@ -1,0 +1,59 @@
+"""Keeps an import from extending the permission to purge queues. This module does no I/O.
+
+Purging needs `alter` on the group "amqp", which applies to every queue that the user can see, in any virtual host. New
+rules can therefore combine with those that the cluster already has into a permission that neither gives alone.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import replace
+
+from raftmq.cli.commands.rabbitmq.access_plan import ALTER, DELETE, DESCRIBE, NO_PURGE, READ, AccessPlan
+from raftmq.common.auth.rules import EVERYONE, Resource, Rule, Rules, rights, with_rules
+from raftmq.protocols.amqp.declarations import GROUP
+
+ALREADY_ALTERS = (
+    "the user already has 'alter' on the group amqp, which would extend to queues that it may not both read and "
+    "delete; remove that permission with 'raftmq acl', then import again"
+)
+
+
+def limit_purging(plan: AccessPlan, present: Iterable[Rule]) -> None:
+    """Remove from `plan`, and report, the rules that would let a user alter a queue that it may not read and delete.
+
+    `present` are the rules of the cluster, which an import never removes.
+    """
+    by_user = defaultdict[str, list[Rule]](list)
+    for rule in present:
+        by_user[rule.user].append(rule)
+    for name, user in plan.users.items():
+        existing = [*by_user[name], *by_user[EVERYONE]]
+        if not _extends(name, existing, user.rules.values()):
+            continue
+        if (group := user.rules.get((Resource.GROUP, GROUP))) is not None:
+            user.rules[Resource.GROUP, GROUP] = replace(group, allow=group.allow & ~ALTER)
+        if _extends(name, existing, user.rules.values()):
+            user.rules.clear()
+            plan.left_out.add("permissions", ALREADY_ALTERS, name)
+        else:
+            plan.left_out.add("permissions to purge queues", NO_PURGE, name)
+
+
+def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
+    merged = {rule.key: rule for rule in existing}
+    for rule in added:
+        known = merged.get(rule.key, rule)
+        merged[rule.key] = replace(rule, allow=rule.allow | known.allow, deny=rule.deny | known.deny)
+    before, after = with_rules({}, existing), with_rules({}, [*merged.values()])
+    # Permissions differ only where a rule begins to match, so the names in the rules stand for all queues.
+    names = {rule.name for rule in merged.values() if rule.resource is Resource.TOPIC}
+    return any(_only_alters(after, user, name) and not _only_alters(before, user, name) for name in names)
+
+
+def _only_alters(rules: Rules, user: str, queue: str) -> bool:
+    """Return whether the user may alter the queue's group, but may not both read and delete the queue."""
+    allowed = rights(rules, user, Resource.TOPIC, queue)
+    may_alter = allowed & DESCRIBE and rights(rules, user, Resource.GROUP, GROUP) & ALTER
+    return bool(may_alter) and allowed & (READ | DELETE) != READ | DELETE
