@@ -119,9 +119,8 @@ class RuleAdmin(ClientPart):
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
         """Return all rules, or those that apply to `user`. Every user may list their own."""
-        response = await self._read(
-            lambda node: node.access.ListRules, checked(rules_pb2.ListRulesRequest)(user=user), timeout_ms
-        )
+        request = checked(rules_pb2.ListRulesRequest)(user=user, include_bindings=True)
+        response = await self._read(lambda node: node.access.ListRules, request, timeout_ms)
         return AccessRules(_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
 
     async def grant_role(

@@ -1430,7 +1430,8 @@ class GetServerInfoResponse(_message.Message):
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
       `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
-      CreateVirtualHost, DeleteVirtualHost, ListVirtualHosts and RESOURCE_KIND_BINDING;
+      CreateVirtualHost, DeleteVirtualHost, ListVirtualHosts, RESOURCE_KIND_BINDING and
+      `ListRulesRequest.include_bindings`;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.

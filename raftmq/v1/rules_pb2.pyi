@@ -228,16 +228,20 @@ class ListRulesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     USER_FIELD_NUMBER: _builtins.int
+    INCLUDE_BINDINGS_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Only rules that are about this user, those for all users among them. Empty: all rules."""
+    include_bindings: _builtins.bool
+    """Also list the rules for RESOURCE_KIND_BINDING, which clients of earlier releases cannot parse."""
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
+        include_bindings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_bindings", b"include_bindings", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

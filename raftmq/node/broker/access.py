@@ -14,7 +14,7 @@ from typing import Any
 
 from raftmq.common.auth.access_keys import new_key_id, secret_of
 from raftmq.common.auth.authentication import Authenticator, SignedIn
-from raftmq.common.auth.rules import EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
+from raftmq.common.auth.rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP
@@ -214,6 +214,8 @@ class AccessService:
     ) -> rules_pb2.ListRulesResponse:
         await self._view.until_replayed(context)
         authorizer, rules = self._authorizer, all_rules(self._view.controller.image.rules)
+        if not request.include_bindings:
+            rules = [rule for rule in rules if rule.resource in BASIC_RESOURCES]
         return rules_pb2.ListRulesResponse(
             header=self._view.controller_header(),
             rules=[rule_to_proto(rule) for rule in rules if not request.user or rule.user in (request.user, EVERYONE)],

@@ -96,7 +96,7 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     if "user" in kinds:
         found |= {("user", user.name): {} for user in (await call(rpc.LIST_USERS, access_pb2.ListUsersRequest())).users}
     if "acls" in kinds:
-        for rule in (await call(rpc.LIST_RULES, rules_pb2.ListRulesRequest())).rules:
+        for rule in (await call(rpc.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
             found |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
     if "topic" in kinds:
         for topic in (await call(rpc.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:

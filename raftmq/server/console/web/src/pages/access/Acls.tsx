@@ -15,7 +15,7 @@ import { raftmq } from "../../text/shell";
 
 const SHOWN = 200;
 const OPERATIONS = ["read", "write", "create", "alter", "delete", "describe"];
-const RESOURCES = ["topic", "group", "exchange", "cluster"];
+const RESOURCES = ["topic", "group", "exchange", "binding", "cluster"];
 
 const listed = (operations: AccessOperation[]) => operations.map((one) => word(one, "ACCESS_OPERATION_")).join(", ");
 const userOf = ({ user }: AccessRule) => (user === "*" ? "all users" : user);
@@ -35,7 +35,7 @@ export function Acls() {
         <Filter name="name" label="Filter" />
         <FormOpener>New ACL</FormOpener>
       </div>
-      <Loaded query={useApi("Access.ListRules", {}, { every: 15 })}>
+      <Loaded query={useApi("Access.ListRules", { includeBindings: true }, { every: 15 })}>
         {({ rules, areEnforced, administrators }) => {
           const matching = rules.filter(({ user, name }) => `${user} ${name}`.toLowerCase().includes(filter));
           return (

@@ -38,7 +38,7 @@ const COLUMNS: Column<Row>[] = [
 export function Users() {
   const url = useUrl();
   const [filter, open] = [url.get("name") ?? "", url.get("open")];
-  const acls = useApi("Access.ListRules", {}, { every: 15 }).data;
+  const acls = useApi("Access.ListRules", { includeBindings: true }, { every: 15 }).data;
   return (
     <>
       <div className="toolbar">
