@@ -191,7 +191,7 @@ class Client(PublishingClient):
         buffer_bytes: int = 64 * 1024 * 1024,
         delivery_timeout_ms: int = 120_000,
         request_timeout_ms: int = 5_000,
-        stream: bool = False,
+        stream: bool | None = None,
     ) -> Producer:
         """Create a producer for one topic. See `Producer`.
 
@@ -210,7 +210,8 @@ class Client(PublishingClient):
           connection gets as much extra time as it needs while the node is reachable.
         - stream: send batches over one ProduceStream per node instead of one call each, which is cheaper for both
           sides. All producers of a client share the streams, with at most 128 batches or 16 MiB in flight on each. An
-          unresponsive partition leaves at least half of that to the others.
+          unresponsive partition leaves at least half of that to the others. By default, an idempotent producer uses
+          the stream except for a partition's first batch and for retries, and any other producer uses calls.
 
         Raises InvalidArgument, naming the parameter.
         """

@@ -459,7 +459,7 @@ class Producer:
             self._limit_to(topic)
 
     def _sealed(self, partition: int) -> None:
-        if partition == self._sticky:
+        if partition == self._sticky and self._partitions > 1:
             self._sticky = self._next_sticky(partition)
 
     def _finished(self, batch: ProducerBatch) -> None:

@@ -194,6 +194,8 @@ class NodeCore(ReplicaEvents):
         self._links = links
         self._probes = probes
         self._image = MetadataImage()
+        self._open_image: MetadataImage | None = None
+        """The last image in which no node is removed. While it is current, frames need no check of their sender."""
         self._image_due = False
         self._started = False
         self._boots: dict[NodeId, BootCount] = {}
@@ -489,8 +491,11 @@ class NodeCore(ReplicaEvents):
         return (leader is None or leader[0] != node) and node not in self._discovery.members
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
-            return
+        if self._image is not self._open_image:
+            if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
+                return
+            if self.controller.has_read() and not self._image.removed:
+                self._open_image = self._image
         self.epochs.on_frame(peer, frame)
         if self._boots.get(peer.node) != peer.boot:
             # The peer has just come up, so this node's links to it can reconnect without their backoff.

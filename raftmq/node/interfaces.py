@@ -442,6 +442,11 @@ class Frame:
     messages: tuple[GroupMessage, ...] = ()
     notices: tuple[LeaderNotice, ...] = ()
 
+    @property
+    def is_one_message(self) -> bool:
+        """Whether the frame holds a single Raft message and nothing else."""
+        return len(self.messages) == 1 and self.heartbeat is None and self.heartbeat_ack is None and not self.notices
+
 
 @frozen
 class PeerInfo:

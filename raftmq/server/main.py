@@ -374,8 +374,10 @@ class Node:
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         if self._node_core is not None and self._driver is not None:
-            with self._driver.fatal():
+            try:
                 self._node_core.on_frame(peer, frame)
+            except Exception as error:  # noqa: BLE001  as in ``Driver.fatal``, without its cost for every frame
+                self._driver.fail(error)
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         if self._node_core is not None and self._driver is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from raftmq.common.ids import LogIndex
@@ -101,7 +100,7 @@ def marker_before_the_sync(patch: Patch) -> None:
     @instead(patch, MemoryStore, "sync")
     def syncing(sync: Any, self: MemoryStore) -> None:
         disk = self._disk
-        disk.mark = replace(disk.mark, sequence=disk.sequence, term=self._term, groups=self._groups)
+        disk.mark = disk.mark._replace(sequence=disk.sequence, term=self._term, groups=self._groups)
         sync(self)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import grpc
@@ -14,7 +13,7 @@ from google.protobuf.message import Message
 from raftmq.client._net.connection_monitor import Link, Methods, Options, ThroughputEstimator
 from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
 from raftmq.client._net.login import LoginCall, Session
-from raftmq.client._produce.produce_stream import ProduceStream
+from raftmq.client._produce.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status
 from raftmq.common.tls.diagnosis import WRONG_PORT, obstacle
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, TlsFailed, Unauthenticated, Unavailable, WrongPort
@@ -77,8 +76,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 )
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Address:
+class Address(NamedTuple):
     """The host and client port of a node."""
 
     host: str
@@ -317,6 +315,25 @@ class NodeChannel:
             if not await session.refused(self._shown_by_stream, self):
                 raise
         return await self._response(self._links[0], start, timeout_ms, load)
+
+    def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
+        """Send a small Produce request like `produce`, but without a task, and pass its result to `done`.
+
+        Returns None, without any effect, if the client must first log in or open the stream.
+        """
+        link = self._links[0]
+
+        def ended(result: broker_pb2.ProduceResponse | RaftmqError) -> None:
+            is_heard = not (isinstance(result, RaftmqError) and grpc_status.is_bare(result))
+            if not is_heard:
+                self._failed()
+            link.end(is_heard=is_heard)
+            done(result)
+
+        abandon = self._stream.submit(request, timeout_ms, ended) if self._session.is_signed_in else None
+        if abandon is not None:
+            link.begin()
+        return abandon
 
     async def _response(
         self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None

@@ -142,3 +142,8 @@ def to_duration(milliseconds: int, field: str = "timeout_ms") -> Duration:
     duration = Duration()
     duration.FromMilliseconds(milliseconds)
     return duration
+
+
+def set_duration(duration: Duration, milliseconds: int) -> None:
+    """Set `duration` to a positive number of milliseconds. This is several times faster than ``FromMilliseconds``."""
+    duration.seconds, duration.nanos = divmod(milliseconds * 1_000_000, 1_000_000_000)

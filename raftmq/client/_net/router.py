@@ -331,7 +331,7 @@ class Router:
         `timeout_ms` if that is None. See `NodeChannel.call` for `load`.
         """
         until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
-        channel = (self._channel_in(rack, topic, partition) if rack else None) or self._channel_for(topic, partition)
+        channel = (self._channel_in(rack, topic, partition) if rack else None) or self.channel_for(topic, partition)
         response = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)
         return await self._learning(topic, partition, response, until)
 
@@ -353,7 +353,7 @@ class Router:
                 load=load,
             )
         until = asyncio.get_running_loop().time() + left_ms / 1000
-        channel = self._channel_for(topic, partition)
+        channel = self.channel_for(topic, partition)
         return await self._learning(topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until)
 
     async def _learning(self, topic: str, partition: int, response: Awaitable[Reply], until: float) -> Reply:
@@ -366,13 +366,17 @@ class Router:
             if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
                 await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
             raise
-        header = reply.header
-        self.metadata.image.check_cluster(header.cluster_id)
-        if header.leader_node_id:
-            self.metadata.image.note_leader(topic, partition, header.leader_node_id, header.leader_epoch)
-        if self.metadata.image.has_grown(topic, header.topic_partitions):
-            self.metadata.refresh_soon()
+        self.learn(topic, partition, reply.header)
         return reply
+
+    def learn(self, topic: str, partition: int, header: types_pb2.ResponseHeader) -> None:
+        """Update the metadata from a partition's response. Raises PreconditionFailed if another cluster sent it."""
+        image = self.metadata.image
+        image.check_cluster(header.cluster_id)
+        if header.leader_node_id:
+            image.note_leader(topic, partition, header.leader_node_id, header.leader_epoch)
+        if image.has_grown(topic, header.topic_partitions):
+            self.metadata.refresh_soon()
 
     async def to_any(
         self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
@@ -433,7 +437,8 @@ class Router:
         channels = [self.metadata.node(node) for node in near]
         return next((channel for channel in channels if not channel.avoided), None)
 
-    def _channel_for(self, topic: str, partition: int) -> NodeChannel:
+    def channel_for(self, topic: str, partition: int) -> NodeChannel:
+        """Return the channel to a partition's leader, or to another node if the leader is unknown or avoided."""
         leader = self.metadata.image.leader(topic, partition).node_id
         others = self.metadata.channels
         if leader is None or leader not in self.metadata.image.nodes:

@@ -33,8 +33,8 @@ class ProducerSettings:
     request_timeout_ms: int
     idempotent: bool
     compression: Compression
-    stream: bool = False
-    """Whether batches are sent on a ProduceStream instead of in one call each."""
+    stream: bool | None = False
+    """Whether batches are sent on a ProduceStream instead of in one call each. See ``sender`` for the default, None."""
     in_transaction: bool = False
     """Whether records belong to a transaction, which must not commit if any of them fails."""
 

@@ -17,21 +17,27 @@ for shared-memory packet switches", 1998).
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import grpc.aio
 
+from raftmq.client._net.convert import set_duration
 from raftmq.client._net.event_loop import is_cancelled
 from raftmq.client.retry import with_outcome
 from raftmq.common import grpc_status
+from raftmq.common.wakeup import Wakeup
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError, Unauthenticated, Unavailable
 from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:
     Call = grpc.aio.StreamStreamCall[broker_pb2.ProduceStreamRequest, broker_pb2.ProduceStreamResponse]
+
+T = TypeVar("T")
 
 LATE = "DEADLINE_EXCEEDED"
 WINDOW = 128
@@ -39,6 +45,10 @@ WINDOW_BYTES = 16 * 1024 * 1024
 """How much a node accepts on a stream before it stops reading: 128 requests, or 16 MiB."""
 
 Partition = tuple[str, int]
+Done = Callable[[broker_pb2.ProduceResponse | RaftmqError], None]
+"""Receives the result of a request, once. It must not raise."""
+Abandon = Callable[[], None]
+"""Fails a request now, with the outcome that is known. An unsent request is then never sent."""
 
 
 class ProduceStream:
@@ -64,7 +74,20 @@ class ProduceStream:
         """
         if self._session is None or self._session.is_over:
             self._session = _Session(self._open_call, self._translate)
-        return await self._session.produce(request, timeout_ms, more_ms)
+        result: asyncio.Future[broker_pb2.ProduceResponse | RaftmqError] = asyncio.Future()
+        abandon = self._session.submit(request, timeout_ms, more_ms, partial(_complete, result))
+        try:
+            response = await result
+        finally:
+            abandon()
+        if isinstance(response, RaftmqError):
+            raise response
+        return response
+
+    def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
+        """Send `request` like ``produce``, but pass its result to `done`. Return None if no stream is open."""
+        session = self._session
+        return None if session is None or session.is_over else session.submit(request, timeout_ms, 0, done)
 
     async def close(self) -> None:
         """Close the stream at once. Idempotent."""
@@ -73,33 +96,25 @@ class ProduceStream:
             await session.close()
 
 
+def _complete(future: asyncio.Future[T], result: T) -> None:
+    if not future.done():  # its caller may have been cancelled
+        future.set_result(result)
+
+
 class _PendingRequest:
-    """A request that has no result yet."""
+    """A request that has no result yet. `deadline` is in seconds of event loop time."""
 
-    __slots__ = ("future", "is_sent", "message", "partition", "size")
+    __slots__ = ("deadline", "done", "is_sent", "message", "partition", "size")
 
-    def __init__(self, message: broker_pb2.ProduceStreamRequest) -> None:
+    def __init__(
+        self, message: broker_pb2.ProduceStreamRequest, partition: Partition, deadline: float, done: Done
+    ) -> None:
         self.message = message
-        self.partition = (message.produce.topic, message.produce.partition)
+        self.partition = partition
         self.size = message.ByteSize()
-        self.future: asyncio.Future[broker_pb2.ProduceResponse] = asyncio.get_running_loop().create_future()
+        self.deadline = deadline
+        self.done = done
         self.is_sent = False
-
-    def fail(self, error: RaftmqError) -> None:
-        """Fail the request with `error`. The outcome is UNKNOWN if it was sent, and NOT_APPLIED otherwise.
-
-        If a node ends the stream because the client's session has ended, it has answered everything that it read, so
-        its outcome is kept.
-        """
-        if not self.future.done():
-            outcome = Outcome.UNKNOWN if self.is_sent else Outcome.NOT_APPLIED
-            outcome = error.outcome if isinstance(error, Unauthenticated) else outcome
-            self.future.set_exception(with_outcome(error, outcome))
-
-    def expire(self) -> None:
-        # A request that was never sent does not show that the node is slow, so the node need not be avoided.
-        metadata = {"grpc_code": LATE} if self.is_sent else {}
-        self.fail(DeadlineExceeded("timed out waiting for a result", metadata=metadata))
 
 
 class _Window:
@@ -123,16 +138,20 @@ class _Window:
         count, size = self._parts.get(waiting.partition, (0, 0))
         return not count or (count + 1 <= free and size + waiting.size <= free_bytes)
 
-    def note(self, waiting: _PendingRequest, change: int) -> None:
-        """Count a request that is sent (`change` is 1) or answered (`change` is -1)."""
+    def add(self, waiting: _PendingRequest) -> None:
+        """Count a request that is sent."""
         count, size = self._parts.get(waiting.partition, (0, 0))
-        count, size = count + change, size + change * waiting.size
-        if count:
-            self._parts[waiting.partition] = count, size
-        else:
-            del self._parts[waiting.partition]
-        self._count += change
-        self._bytes += change * waiting.size
+        self._parts[waiting.partition] = count + 1, size + waiting.size
+        self._count += 1
+        self._bytes += waiting.size
+
+    def remove(self, waiting: _PendingRequest) -> None:
+        """Stop counting a request that was sent and has ended."""
+        count, size = self._parts.pop(waiting.partition)
+        if count > 1:
+            self._parts[waiting.partition] = count - 1, size - waiting.size
+        self._count -= 1
+        self._bytes -= waiting.size
 
 
 class _Session:
@@ -147,38 +166,74 @@ class _Session:
         self._queues: dict[Partition, deque[_PendingRequest]] = {}
         """The unsent requests by partition. No queue is empty, and the first partition is served next."""
         self._window = _Window()
-        self._wake = asyncio.Event()
+        self._can_write = Wakeup()
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        """When the timer fires. All requests share it, and it is never later than the earliest of their deadlines."""
         self._why: RaftmqError = Unavailable("the stream was closed")
         self._task = asyncio.create_task(self._run(open_call), name="raftmq-produce-stream")
         self._task.add_done_callback(self._ended)
 
-    async def produce(
-        self, request: broker_pb2.ProduceRequest, timeout_ms: int, more_ms: int
-    ) -> broker_pb2.ProduceResponse:
+    def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, more_ms: int, done: Done) -> Abandon:
         number = next(self._numbers)
-        request.timeout.FromMilliseconds(max(timeout_ms * 9 // 10, 1))
+        set_duration(request.timeout, timeout_ms * 9 // 10 or 1)
         message = broker_pb2.ProduceStreamRequest(correlation_id=number, produce=request, join_results=True)
-        waiting = self.waiting[number] = _PendingRequest(message)
-        self._queues.setdefault(waiting.partition, deque()).append(waiting)
-        self._wake.set()
-        timer = asyncio.get_running_loop().call_later((timeout_ms + more_ms) / 1000, waiting.expire)
-        try:
-            return await waiting.future
-        finally:
-            timer.cancel()
-            del self.waiting[number]
-            if waiting.is_sent:
-                self._window.note(waiting, -1)
-                self._wake.set()
-            else:
-                self._forget(waiting)
+        partition, deadline = (request.topic, request.partition), self._loop.time() + (timeout_ms + more_ms) / 1000
+        waiting = self.waiting[number] = _PendingRequest(message, partition, deadline, done)
+        self._queues.setdefault(partition, deque()).append(waiting)
+        self._can_write.wake()
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
+        return partial(self._abandon, number)
+
+    def _finish(self, number: int, result: broker_pb2.ProduceResponse | RaftmqError) -> None:
+        """Pass `result` to a request, unless it has ended already."""
+        waiting = self.waiting.pop(number, None)
+        if waiting is None:
+            return
+        if waiting.is_sent:
+            self._window.remove(waiting)
+        else:
+            self._forget(waiting)
+        if self._queues:
+            self._can_write.wake()
+        waiting.done(result)
+
+    def _fail(self, number: int, error: RaftmqError) -> None:
+        """Fail a request with `error`. The outcome is UNKNOWN if it was sent, and NOT_APPLIED otherwise.
+
+        If a node ends the stream because the client's session has ended, it has answered everything that it read, so
+        its outcome is kept.
+        """
+        if (waiting := self.waiting.get(number)) is not None:
+            outcome = Outcome.UNKNOWN if waiting.is_sent else Outcome.NOT_APPLIED
+            self._finish(number, with_outcome(error, error.outcome if isinstance(error, Unauthenticated) else outcome))
+
+    def _abandon(self, number: int) -> None:
+        if number in self.waiting:
+            self._fail(number, Unavailable("the request was cancelled"))
+
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = None if deadline == math.inf else self._loop.call_at(deadline, self._expire)
+
+    def _expire(self) -> None:
+        now = max(self._loop.time(), self._timer_at)
+        for number, waiting in list(self.waiting.items()):
+            if waiting.deadline <= now:
+                # A request that was never sent does not show that the node is slow, so the node need not be avoided.
+                metadata = {"grpc_code": LATE} if waiting.is_sent else {}
+                self._fail(number, DeadlineExceeded("timed out waiting for a result", metadata=metadata))
+        self._set_timer(min((waiting.deadline for waiting in self.waiting.values()), default=math.inf))
 
     def _forget(self, waiting: _PendingRequest) -> None:
-        queue = self._queues.get(waiting.partition)
-        if queue is not None and waiting in queue:
-            queue.remove(waiting)
-            if not queue:
-                del self._queues[waiting.partition]
+        queue = self._queues[waiting.partition]
+        queue.remove(waiting)
+        if not queue:
+            del self._queues[waiting.partition]
 
     async def close(self) -> None:
         self._task.cancel()
@@ -198,8 +253,9 @@ class _Session:
 
     def _ended(self, _: asyncio.Task[None]) -> None:
         self.is_over = True
-        for waiting in self.waiting.values():
-            waiting.fail(self._why)
+        self._set_timer(math.inf)
+        for number in list(self.waiting):
+            self._fail(number, self._why)
 
     async def _read(self, call: Call) -> RaftmqError:
         """Pass results to the waiting requests until the stream ends. Returns the reason of its end."""
@@ -217,32 +273,26 @@ class _Session:
         return Unavailable("the node closed the stream", metadata={"grpc_code": "OK"})
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
-        waiting = self.waiting.get(result.correlation_id)
-        if waiting is None or waiting.future.done():
-            return  # the result came too late
-        if result.HasField("error"):
-            waiting.future.set_exception(grpc_status.from_message(result.error))
-        else:
-            waiting.future.set_result(result.response)
+        is_error = result.HasField("error")
+        self._finish(result.correlation_id, grpc_status.from_message(result.error) if is_error else result.response)
 
     async def _write(self, call: Call) -> None:
         while True:
-            while (waiting := self._next()) is not None:
-                if not waiting.future.done():  # otherwise it has failed as NOT_APPLIED and must not be sent
-                    waiting.is_sent = True
-                    self._window.note(waiting, 1)
-                    await call.write(waiting.message)
-            self._wake.clear()
-            await self._wake.wait()
+            waiting = self._next() if self._queues else None
+            if waiting is None:
+                await self._can_write.wait()
+            else:
+                waiting.is_sent = True
+                self._window.add(waiting)
+                await call.write(waiting.message)
 
     def _next(self) -> _PendingRequest | None:
         """Return the next request that fits the window, serving partitions round-robin."""
-        fits = self._window.fits
-        turn = next((partition for partition, queue in self._queues.items() if fits(queue[0])), None)
-        if turn is None:
-            return None
-        queue = self._queues.pop(turn)
-        waiting = queue.popleft()
-        if queue:
-            self._queues[turn] = queue
-        return waiting
+        for partition, queue in self._queues.items():
+            if self._window.fits(queue[0]):
+                del self._queues[partition]
+                waiting = queue.popleft()
+                if queue:
+                    self._queues[partition] = queue
+                return waiting
+        return None

@@ -13,6 +13,9 @@ The sender is in one of two phases, like a Raft leader with a follower:
   sender waits for the remaining batches, goes back to the first unacknowledged one (go-back-N), and probes. The broker
   rejects sequence gaps, so nothing after a lost batch can have been applied.
 
+By default, an idempotent producer probes with a unary call, for which the node waits until the partition has a leader.
+It pipelines on the node's ProduceStream, which is cheaper for both sides. A small batch then needs no task either.
+
 A batch that is not full lingers only while others are in flight (as in RFC 896). An idle producer sends immediately,
 and a busy one fills batches for up to ``linger_ms``.
 
@@ -29,6 +32,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Protocol
 
 from raftmq.client._net import convert
@@ -36,6 +40,7 @@ from raftmq.client._net.connection import Load
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import BufferBudget, Identity, ProducerBatch, ProducerSettings
+from raftmq.client._produce.produce_stream import Abandon
 from raftmq.client.retry import leader_epoch, may_retry_read, too_late, with_outcome
 from raftmq.client.types import BatchReceipt, RecordReceipt
 from raftmq.errors import (
@@ -148,6 +153,7 @@ class PartitionSender:
         self._partition = partition
         self._router = router
         self._settings = settings
+        self._acks = settings.acks.value
         self.max_batch_bytes = settings.max_batch_bytes
         """Size at which a batch is full; may change at any time."""
         self._identities = identities
@@ -159,14 +165,16 @@ class PartitionSender:
         self._window: list[ProducerBatch] = []
         # Invariant: in _window, followed by _sealed, numbered batches come before all others, in order.
         self._flights: set[asyncio.Task[None]] = set()
+        self._submitted: dict[ProducerBatch, Abandon] = {}
+        """The batches that are in flight without a task."""
+        self._pipelines_on_stream = settings.idempotent if settings.stream is None else settings.stream
         self._in_flight = settings.max_in_flight
         """The current limit on batches in flight. It drops below ``max_in_flight`` while acknowledgements are slow."""
         self._is_streaming = False
         self._refused = False
         """Whether the stream phase must end, so that no more batches may be launched."""
         self._is_sealing = False
-        """Whether a task has been started that will close and send the open batch. Other batches must not overtake it.
-        """
+        """Whether the open batch is about to be closed and sent. Other batches must not overtake it."""
         self._linger: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self._fatal: RaftmqError | None = None
@@ -264,6 +272,8 @@ class PartitionSender:
     def _cancel(self) -> list[asyncio.Task[None]]:
         self._is_streaming = False
         self._stop_lingering()
+        for abandon in list(self._submitted.values()):
+            abandon()
         tasks = [task for task in (self._task, *self._flights) if task is not None]
         for task in tasks:
             task.cancel()
@@ -283,13 +293,15 @@ class PartitionSender:
                 await self._stream()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Fail the batches if a bug has ended the sender's task, so that no caller waits forever."""
-        if task.cancelled() or (error := task.exception()) is None:
-            return
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._crashed(error)
+
+    def _crashed(self, error: BaseException) -> None:
+        """Fail the batches after a bug in the sender, so that no caller waits forever."""
         for batch in self.unfinished():
             batch.note(Outcome.UNKNOWN if batch.attempts else Outcome.NOT_APPLIED)
         self._die(InternalError(f"the producer failed: {error!r}"))
-        task.get_loop().call_exception_handler({"message": "raftmq producer failed", "exception": error})
+        self._loop.call_exception_handler({"message": "raftmq producer failed", "exception": error})
 
     # -- probe
 
@@ -307,7 +319,7 @@ class PartitionSender:
 
         async def attempt() -> None:
             await self._number_first(batch)
-            await self._send(batch)
+            await self._send(batch, on_stream=bool(self._settings.stream))
 
         def judge(error: RaftmqError) -> bool:
             return self._may_retry(batch, error)
@@ -404,7 +416,7 @@ class PartitionSender:
         """
         self._is_streaming, self._refused = True, False
         self._advance()
-        while not self._refused or self._flights:
+        while not self._refused or self._flights or self._submitted:
             await self._wait()
         self._is_streaming = False
         self._take_back()
@@ -426,12 +438,14 @@ class PartitionSender:
             return
         while not self._is_sealing and len(self._window) < self._in_flight:
             if self._sealed:
-                self._launch(self._fly(self._take()))
+                batch = self._take()
+                if not self._submit(batch):
+                    self._launch(self._fly(batch))
             elif self._open is None or (self._window and self._lingers(self._open)):
                 return
             else:
                 self._is_sealing = True
-                self._launch(self._seal_and_fly())
+                self._loop.call_soon(self._seal_and_send)
 
     def _take(self) -> ProducerBatch:
         """Move the first queued batch into the in-flight window."""
@@ -462,27 +476,64 @@ class PartitionSender:
         self._flights.add(task)
         task.add_done_callback(self._landed)
 
-    async def _seal_and_fly(self) -> None:
+    def _seal_and_send(self) -> None:
         """Close and send the first batch, which was still open when it was scheduled. Closing it this late lets it
         include all records that were appended in that event loop iteration.
         """
-        if not self._sealed and not self._refused:
-            self.seal()
         self._is_sealing = False
-        if self._sealed and not self._refused:
-            batch = self._take()
-            self._advance()
-            await self._fly(batch)
+        try:
+            if self._is_streaming and self._open is not None and not self._sealed and not self._refused:
+                self.seal()
+            else:
+                self._advance()
+        except Exception as error:  # noqa: BLE001
+            self._crashed(error)
+
+    def _submit(self, batch: ProducerBatch) -> bool:
+        """Send a small batch on an open stream without a task, and return whether that was possible.
+
+        It is not while a task is sending, because the batch could overtake the one of that task.
+        """
+        if not self._pipelines_on_stream or self._flights or batch.size >= LOAD_BYTES:
+            return False
+        began = self._loop.time()
+        try:
+            timeout_ms = self._timeout_ms(batch, began)
+            channel = self._router.channel_for(self._topic, self._partition)
+        except RaftmqError:
+            return False  # the task gets the same error, and handles it
+        abandon = channel.submit(
+            self._request(batch), timeout_ms, partial(self._submitted_ended, batch, began, timeout_ms)
+        )
+        if abandon is None:
+            return False
+        batch.attempts += 1
+        self._submitted[batch] = abandon
+        return True
+
+    def _submitted_ended(
+        self, batch: ProducerBatch, began: float, timeout_ms: int, result: broker_pb2.ProduceResponse | RaftmqError
+    ) -> None:
+        """Handle the result of ``_submit``, as ``_fly`` does for a task."""
+        del self._submitted[batch]
+        try:
+            if isinstance(result, RaftmqError):
+                raise result
+            self._router.learn(self._topic, self._partition, result.header)
+            self._acknowledged(batch, began, result)
+        except RaftmqError as error:
+            self._note_failure(batch, timeout_ms, error)
+            self._refused = True
+        except Exception as error:  # noqa: BLE001
+            self._crashed(error)
+        self._advance()
 
     async def _fly(self, batch: ProducerBatch) -> None:
         try:
-            await self._send(batch)
+            await self._send(batch, on_stream=self._pipelines_on_stream)
         except RaftmqError:
             # `_probe` acts on the error, when no other batch is in flight.
             self._refused = True
-        else:
-            if batch in self._window:
-                self._window.remove(batch)
 
     def _landed(self, task: asyncio.Task[None]) -> None:
         self._flights.discard(task)
@@ -497,50 +548,61 @@ class PartitionSender:
             batch.number(self._identity, self._next_sequence)
             self._next_sequence += batch.count
 
-    async def _send(self, batch: ProducerBatch) -> None:
+    async def _send(self, batch: ProducerBatch, *, on_stream: bool) -> None:
         """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
-        assert batch.message is not None
         began = self._loop.time()
-        left_ms = int((batch.deadline - began) * 1000)
-        timeout_ms = min(left_ms, self._settings.request_timeout_ms)
-        if timeout_ms <= 0:
-            raise DeadlineExceeded(
-                "the delivery timeout expired before the batch could be sent", outcome=Outcome.NOT_APPLIED
-            )
-        request = broker_pb2.ProduceRequest(
-            topic=self._topic,
-            partition=self._partition,
-            batch=batch.message,
-            acks=self._settings.acks.value,
-            expected_offset=batch.expected_offset,
-            transaction=self._identities.transaction(),
-        )
-        request.timeout.FromMilliseconds(timeout_ms)
+        timeout_ms, left_ms = self._timeout_ms(batch, began), int((batch.deadline - began) * 1000)
+        request = self._request(batch)
+        convert.set_duration(request.timeout, timeout_ms)
+        load = Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None
         batch.attempts += 1
         try:
             response = await self._router.produce(
-                request,
-                timeout_ms=timeout_ms,
-                left_ms=left_ms,
-                stream=self._settings.stream,
-                load=Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None,
+                request, timeout_ms=timeout_ms, left_ms=left_ms, stream=on_stream, load=load
             )
         except RaftmqError as error:
-            batch.note(error.outcome)
-            batch.last_error = error
-            if not isinstance(error, DeadlineExceeded) or timeout_ms == self._settings.request_timeout_ms:
-                batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
+            self._note_failure(batch, timeout_ms, error)
             raise
         except asyncio.CancelledError:
             batch.note(Outcome.UNKNOWN)
             raise
-        ended = self._loop.time()
+        self._acknowledged(batch, began, response)
+
+    def _timeout_ms(self, batch: ProducerBatch, now: float) -> int:
+        """Return the time for one attempt. Raises DeadlineExceeded if the batch's delivery timeout has expired."""
+        timeout_ms = int(min((batch.deadline - now) * 1000, self._settings.request_timeout_ms))
+        if timeout_ms <= 0:
+            raise DeadlineExceeded(
+                "the delivery timeout expired before the batch could be sent", outcome=Outcome.NOT_APPLIED
+            )
+        return timeout_ms
+
+    def _request(self, batch: ProducerBatch) -> broker_pb2.ProduceRequest:
+        return broker_pb2.ProduceRequest(
+            topic=self._topic,
+            partition=self._partition,
+            batch=batch.message,
+            acks=self._acks,
+            expected_offset=batch.expected_offset,
+            transaction=self._identities.transaction(),
+        )
+
+    def _note_failure(self, batch: ProducerBatch, timeout_ms: int, error: RaftmqError) -> None:
+        batch.note(error.outcome)
+        batch.last_error = error
+        if not isinstance(error, DeadlineExceeded) or timeout_ms == self._settings.request_timeout_ms:
+            batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
+
+    def _acknowledged(self, batch: ProducerBatch, began: float, response: broker_pb2.ProduceResponse) -> None:
+        ended, receipt = self._loop.time(), response.receipt
         self._keep_short(ended - began)
-        self._acked_epoch = max(self._acked_epoch, response.receipt.leader_epoch)
+        self._acked_epoch = max(self._acked_epoch, receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
+        if batch in self._window:
+            self._window.remove(batch)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
             latency_us = int((ended - batch.created) * 1_000_000)
-            batch.succeed(convert.receipt(response.receipt, latency_us=latency_us, attempts=batch.attempts))
+            batch.succeed(convert.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
         """Adjust the limit on in-flight batches to the latency of the last attempt, which took `seconds`.

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, WallMs
 from raftmq.common.protobuf import from_message, to_fields
-from raftmq.core.partition import commands
+from raftmq.core.partition import commands, producers
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
@@ -208,10 +208,10 @@ class PartitionMachine(StateMachine):
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
-        producers = sorted(self.producers, key=lambda item: item[0])
+        states = sorted(self.producers, key=lambda item: item[0])
         return [
             self._applied_row(),
-            *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in producers),
+            *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in states),
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
             *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
             *self.queues.all_rows(),
@@ -307,25 +307,23 @@ class PartitionMachine(StateMachine):
         """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and
         new.
         """
+        producer_id = batch.producer_id or batch.transaction
+        state = self.producers.get(producer_id, entry.log_tick)
         try:
-            original = None
-            if batch.message_id:
-                original = self.message_ids.find(batch, entry.log_tick)
-            decision = self.producers.decide(batch, entry.log_tick)
+            original = self.message_ids.find(batch, entry.log_tick) if batch.message_id else None
+            decision = producers.decide(state, batch)
         except RaftmqError as error:
             raise poison(
                 entry, f"holds a batch that the leader should have rejected: {error.reason}: {error.message}"
             ) from error
-        if decision != APPEND or original is not None:
+        if decision is not APPEND or original is not None:
             raise poison(entry, f"holds a duplicate batch that the leader should not have appended: {batch}")
         placement = _placement(entry)
         if batch.message_id:
             self._forget_ids(entry.log_tick)
             remembered = self.message_ids.remember(batch, placement)
             self._dirty_ids[remembered.number] = remembered
-        producer_id = batch.producer_id or batch.transaction
         if producer_id:
-            state = self.producers.get(producer_id, entry.log_tick)
             self.producers.put(producer_id, advance(state, batch, placement))
             self._dirty.add(producer_id)
         if batch.transaction:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from raftmq.common.frozen import frozen
@@ -82,7 +82,7 @@ class LogPosition:
     log_tick: int
 
 
-@frozen
+@dataclass(slots=True, unsafe_hash=True)
 class BatchMetadata:
     """What the partition remembers about a batch from an idempotent producer."""
 
@@ -93,24 +93,10 @@ class BatchMetadata:
     log_index: LogIndex
     wall_ms: WallMs
     term: Term
-    encoded: bytes = field(repr=False)
-    """This batch, serialised as a part of a ProducerRow. It is cached because a row holds 64 batches of which only one
-    is new, and concatenating protobuf parts is much cheaper than serialising them.
+    encoded: bytes = field(default=b"", repr=False, compare=False)
+    """The result of ``encode``, once it has been called. It is kept because a row holds 64 batches of which few are
+    new, and concatenating protobuf parts is much cheaper than serialising them.
     """
-
-    @classmethod
-    def of(cls, batch: SentBatch, placement: LogPosition) -> BatchMetadata:
-        return cls._from_proto(
-            storage_pb2.ProducerBatch(
-                first_sequence=batch.first_sequence,
-                count=batch.count,
-                crc32c=batch.crc,
-                base_offset=placement.base_offset,
-                log_index=placement.index,
-                wall_ms=placement.wall_ms,
-                term=placement.term,
-            )
-        )
 
     @classmethod
     def _from_proto(cls, message: storage_pb2.ProducerBatch) -> BatchMetadata:
@@ -122,8 +108,22 @@ class BatchMetadata:
             LogIndex(message.log_index),
             WallMs(message.wall_ms),
             Term(message.term),
-            storage_pb2.ProducerRow(batches=[message]).SerializeToString(),
         )
+
+    def encode(self) -> bytes:
+        """Return this batch as a part of a serialised ProducerRow."""
+        row = storage_pb2.ProducerRow()
+        row.batches.add(
+            first_sequence=self.first_sequence,
+            count=self.count,
+            crc32c=self.crc,
+            base_offset=self.base_offset,
+            log_index=self.log_index,
+            wall_ms=self.wall_ms,
+            term=self.term,
+        )
+        self.encoded = row.SerializeToString()
+        return self.encoded
 
     @property
     def next_sequence(self) -> int:
@@ -160,7 +160,7 @@ class ProducerState:
             head.in_transaction = True
             if self.transaction.first_offset is not None:
                 head.transaction_first_offset = self.transaction.first_offset
-        return head.SerializeToString() + b"".join([batch.encoded for batch in self.batches])
+        return head.SerializeToString() + b"".join([batch.encoded or batch.encode() for batch in self.batches])
 
     @classmethod
     def decode(cls, row: bytes) -> ProducerState:
@@ -267,7 +267,11 @@ def advance(state: ProducerState | None, batch: SentBatch, placement: LogPositio
     if batch.transaction and (transaction is None or transaction.first_offset is None):
         transaction = OpenTransaction(placement.base_offset)
     if batch.producer_id:
-        before = (*before[-(WINDOW - 1) :], BatchMetadata.of(batch, placement))
+        newest = BatchMetadata(
+            batch.first_sequence, batch.count, batch.crc, placement.base_offset, placement.index, placement.wall_ms,
+            placement.term,
+        )  # fmt: skip
+        before = (*before[1 - WINDOW :], newest)
     return ProducerState(batch.producer_epoch, placement.log_tick, before, transaction, last_end)
 
 

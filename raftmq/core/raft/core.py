@@ -23,29 +23,13 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.log_terms import Durability, LogTerms
 from raftmq.core.raft.membership import MembershipLog
-from raftmq.core.raft.messages import AppendReply, Message, ReadGrant
+from raftmq.core.raft.messages import AppendReply, Message, ReadGrant, Ready
 from raftmq.core.raft.types import Entry, HardState, InitialState, Role, SnapshotMeta
 
 if TYPE_CHECKING:
     from raftmq.core.raft.node import Transitions
 
 LONG_AGO = Tick(-(2**62))
-
-
-class PendingReady:
-    """The output that accumulates until the caller collects the next Ready. Most fields are rarely set and have
-    defaults.
-    """
-
-    truncate_from: LogIndex | None = None
-    snapshot: SnapshotMeta | None = None
-    send_now: tuple[Message, ...] = ()
-    send_after_persist: tuple[Message, ...] = ()
-    reads: tuple[ReadGrant, ...] = ()
-    reads_failed: tuple[int, ...] = ()
-
-    def __init__(self) -> None:
-        self.entries: list[Entry] = []
 
 
 QUICK_ELECTIONS = 8
@@ -93,10 +77,13 @@ class Core:
         """The last tick at which the term of the log's last entry is known to have had its leader."""
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
         """The term and the ``admission`` number of the last InstallSnapshot."""
-        self.outbox = PendingReady()
+        self.outbox = Ready()
+        self.appended: list[Entry] = []
+        """The entries for the next Ready."""
         self.has_output = False
         """Whether the next Ready has work, or reports a change of the hard state, role, leader or suspect flag."""
         self._handed_out = restored.last_index  # the end of the log as the host knows it
+        self._handed_state = restored.hard_state
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
         self._adaptive_timeout = adaptive_timeout
@@ -161,7 +148,7 @@ class Core:
 
     def append(self, entry: Entry) -> None:
         self.log.append(entry.index, entry.term)
-        self.outbox.entries.append(entry)
+        self.appended.append(entry)
         self.has_output = True
         if entry.membership is not None:
             self.memberships.append(entry.index, entry.membership)
@@ -179,7 +166,7 @@ class Core:
             )
         self.log.truncate(index)
         self.durability.truncated(index)
-        self.outbox.entries = [entry for entry in self.outbox.entries if entry.index < index]
+        self.appended = [entry for entry in self.appended if entry.index < index]
         if index <= self._handed_out:
             self.outbox.truncate_from = index
             self._handed_out = LogIndex(index - 1)
@@ -197,8 +184,9 @@ class Core:
 
     def applied(self, index: LogIndex) -> None:
         assert self.applied_index <= index <= self.commit_index, f"applied {index} of {self.commit_index}"
+        if self.applied_index < self.memberships.current_index:
+            self.memberships.drop_below(index)
         self.applied_index = index
-        self.memberships.drop_below(index)
 
     def completed(self, meta: SnapshotMeta) -> SnapshotMeta:
         """Return the snapshot metadata `meta`, with the Raft configuration filled in if the sender did not know it.
@@ -225,7 +213,7 @@ class Core:
             self.log = log
         self.durability.truncated(LogIndex(meta.index + 1))
         self.durability.snapshot(meta.index)
-        self.outbox.entries, self.outbox.truncate_from = [], None
+        self.appended, self.outbox.truncate_from = [], None
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
@@ -358,14 +346,19 @@ class Core:
 
     # -- outbox --------------------------------------------------------------------------------------------------
 
-    def take_outbox(self) -> PendingReady:
-        """Return the output that has accumulated for the next Ready, and reset it. The caller appends the new log
-        entries.
-        """
-        outbox, self.outbox = self.outbox, PendingReady()
-        self._handed_out = self.log.last
+    def take_ready(self) -> Ready:
+        """Complete and return the output that has accumulated, and start the next Ready."""
+        ready, self.outbox = self.outbox, Ready()
+        ready.entries, self.appended = tuple(self.appended), []
+        ready.role, ready.leader, ready.suspect = self.role.role, self.leader, self.suspect
+        ready.term, ready.committed_to = self.term, self.commit_index
+        ready.persist_mark = self._handed_out = self.log.last
+        if self.hard_state is not self._handed_state:
+            ready.hard_state = None if self.hard_state == self._handed_state else self.hard_state
+            self._handed_state = self.hard_state
         self.has_output = False
-        return outbox
+        self.durability.issue(ready.term, ready.persist_mark)
+        return ready
 
     def send_now(self, message: Message) -> None:
         self.outbox.send_now += (message,)
@@ -408,6 +401,8 @@ class RoleBehaviour:
 
     role: ClassVar[Role]
     handlers: ClassVar[Handlers] = {}
+    has_appends = False
+    """Whether ``next_append`` may have something new since the host last asked. Only a leader sets it."""
 
     def __init__(self, core: Core) -> None:
         self.core = core

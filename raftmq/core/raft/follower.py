@@ -37,9 +37,8 @@ class Follower(RoleBehaviour):
         core = self.core
         core.heard_leader(message.source)
         core.heard_commit = LogIndex(max(core.heard_commit or 0, message.commit_index))
-        if message.prev_index > core.log.last or (
-            message.prev_index >= core.log.start - 1 and not core.log.matches(message.prev_index, message.prev_term)
-        ):
+        # Entries before the start of the log are committed, so they match those of any leader.
+        if core.log.term_at(message.prev_index) != message.prev_term and message.prev_index >= core.log.start - 1:
             hint, hint_term = core.log.conflict_hint(message.prev_index, message.prev_term)
             self._reply(message, hint, rejected=True, prev_index=message.prev_index, hint_term=hint_term)
             return
@@ -57,12 +56,12 @@ class Follower(RoleBehaviour):
         Only a different term at its index is a conflict. A short, late or duplicated message says nothing about later
         entries, so it never truncates them.
         """
-        log = self.core.log
-        if entry.index < log.start or log.matches(entry.index, entry.term):
-            return
-        if entry.index <= log.last:
-            self.core.truncate(entry.index)
-        self.core.append(entry)
+        core = self.core
+        if entry.index <= core.log.last:
+            if entry.index < core.log.start or core.log.matches(entry.index, entry.term):
+                return
+            core.truncate(entry.index)
+        core.append(entry)
 
     def _commit(self, leader_commit: LogIndex, verified: LogIndex) -> None:
         """Advance to the leader's commit index, but only as far as this message has shown the logs to match."""

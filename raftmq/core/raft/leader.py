@@ -94,8 +94,6 @@ class Leader(RoleBehaviour):
         """The ``match_index`` of each voter, sorted by voter. It changes with a sync, a reply or the configuration."""
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
-        self.has_appends = False
-        """Whether ``next_append`` may have something new since the host last found append targets."""
         self._transfer_until = core.now
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
@@ -170,10 +168,10 @@ class Leader(RoleBehaviour):
         if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
             return
         core.commit_to(LogIndex(reached))
-        self.replication.committed()
+        if self.replication.committed():
+            self.has_appends = True
         while self._uncommitted and self._uncommitted[0][0] <= reached:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
-        self.has_appends = True
         if self.reads.requests:  # they may have waited for the term's first commit
             core.has_output = True
         self._configuration_committed()
@@ -204,7 +202,7 @@ class Leader(RoleBehaviour):
         core = self.core
         if core.memberships.current_index > core.commit_index:
             return
-        if core.membership.is_joint:
+        if core.membership.outgoing:
             if self.transfer_target is None:
                 self._append(EntryKind.MEMBERSHIP, None, 0, leave(core.membership))
         elif core.me not in core.membership.voters:
@@ -289,19 +287,20 @@ class Leader(RoleBehaviour):
             return  # the reply is from a removed replica that had the same id
         progress.heard(core.now)
         progress.reported(reply.suspect)
-        self.has_appends = True
         if reply.rejected:
             # Go back to the last index at which the logs may agree. Both sides skip whole terms (end of section 5.3).
             agreed = reply.match_index
             if agreed >= core.log.start:
                 agreed, _ = core.log.conflict_hint(agreed, reply.hint_term)
             progress.rejected(reply.prev_index, agreed)
-            return
-        progress.confirmed_commit(LogIndex(min(reply.commit_index, core.commit_index)))
-        if progress.accepted(reply.match_index, core.log.start, core.now):
-            if reply.source == self.transfer_target:
-                self._hand_over()
-            self._matched(reply.source, reply.match_index)
+        else:
+            progress.confirmed_commit(min(reply.commit_index, core.commit_index))
+            if progress.accepted(reply.match_index, core.log.start, core.now):
+                if reply.source == self.transfer_target:
+                    self._hand_over()
+                self._matched(reply.source, reply.match_index)
+        if progress.may_send(core.log.last, core.commit_index, core.now):
+            self.has_appends = True
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.replication.get(reply.source)

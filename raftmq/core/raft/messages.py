@@ -147,32 +147,32 @@ class ReadGrant:
     index: LogIndex
 
 
-@frozen
 class Ready:
     """The state to persist and messages to send since the last Ready, in the order in which to handle them.
 
-    See ``RaftNode`` for the contract.
+    The core fills a Ready as it works, and never changes it after handing it out. Most fields are rarely set, so they
+    have defaults. See ``RaftNode`` for the contract.
     """
 
-    hard_state: HardState | None
+    hard_state: HardState | None = None
     """The hard state to write in one atomic batch with ``entries``, or None if it is unchanged."""
-    truncate_from: LogIndex | None
+    truncate_from: LogIndex | None = None
     """Every entry at or after this index is to be removed in the same batch, before ``entries``."""
     entries: tuple[Entry, ...]
     """The contiguous entries to append, starting at ``truncate_from`` or at the end of the log."""
-    snapshot: SnapshotMeta | None
+    snapshot: SnapshotMeta | None = None
     """The snapshot that the leader has ordered this replica to fetch and install, if any. The leader repeats the order
     until it gets a reply, and a fetch that is in progress then continues.
     """
-    send_now: tuple[Message, ...]
+    send_now: tuple[Message, ...] = ()
     """Messages that may be sent before the batch is durable."""
-    send_after_persist: tuple[Message, ...]
+    send_after_persist: tuple[Message, ...] = ()
     """Messages that must wait until the hard state and entries of this and every earlier Ready are durable."""
     committed_to: LogIndex
     """Entries above the applied index up to here may be applied."""
-    reads: tuple[ReadGrant, ...]
+    reads: tuple[ReadGrant, ...] = ()
     """Reads that were confirmed by a quorum round."""
-    reads_failed: tuple[int, ...]
+    reads_failed: tuple[int, ...] = ()
     """Read requests that will never be confirmed: leadership was lost."""
     role: Role
     leader: ReplicaId | None

@@ -47,7 +47,8 @@ from raftmq.core.raft.types import Entry, EntryKind, InitialState, Membership, R
 from raftmq.core.raft.voting import Candidate, PreCandidate
 
 LIMIT = 2**62
-"""An upper bound on terms and indexes, which no correct cluster comes near."""
+"""An upper bound on terms and indexes, which no correct cluster comes near. It is a power of two, so several numbers
+are all between 0 and the limit exactly if their bitwise OR is."""
 TERM_JUMP_MAX = 2**32
 """The most that a message's term may exceed the replica's own. One election per second takes a century to get there.
 Without this limit, one forged message could use up all terms, and the group could never elect again.
@@ -65,62 +66,61 @@ def admits(core: Core, message: Message) -> bool:
     because a lagging replica may not know yet that their sender is a member (Raft, section 6). Replies are checked, so
     only members are counted.
     """
-    if message.target != core.me or message.source == core.me or not 0 <= message.term < LIMIT:
+    source, term = message.source, message.term
+    if message.target != core.me or source == core.me:
         return False
-    if message.term > core.term + TERM_JUMP_MAX:
-        core.terms_refused += 1
-        return False
-    if isinstance(message, REPLIES) and message.source not in core.membership.all:
-        return False
-    one_leader = core.leader in (None, message.source)
-    if isinstance(message, FROM_LEADER) and message.term == core.term and not one_leader:
-        return False
-    return _well_formed(message)
+    if term != core.term:
+        if not 0 <= term < LIMIT:
+            return False
+        if term > core.term + TERM_JUMP_MAX:
+            core.terms_refused += 1
+            return False
+    if isinstance(message, REPLIES):
+        return source in core.membership.all and _is_valid_reply(message)
+    if source != core.leader and core.leader is not None and term == core.term and isinstance(message, FROM_LEADER):
+        return False  # a term has only one leader
+    return _is_valid_append(message) if isinstance(message, AppendEntries) else _is_valid_request(message)
 
 
-def _well_formed(message: Message) -> bool:
+def _is_valid_reply(reply: Message) -> bool:
+    if isinstance(reply, AppendReply):
+        return (
+            0 <= reply.match_index | reply.prev_index | reply.commit_index | reply.hint_term | reply.admission < LIMIT
+        )
+    return not isinstance(reply, HeartbeatReply) or 0 <= reply.round < LIMIT
+
+
+def _is_valid_request(message: Message) -> bool:
     match message:
-        case AppendEntries():
-            return _entries_fit(message)
         case RequestVote(term=term):
-            return _indexes(message.last_index) and 0 <= message.last_term < max(term, 1)
-        case AppendReply():
-            return _indexes(
-                message.match_index, message.prev_index, message.commit_index, message.hint_term, message.admission
-            )
+            return 0 <= message.last_index < LIMIT and 0 <= message.last_term < max(term, 1)
         case Heartbeat():
-            return _indexes(message.commit_index, message.round)
-        case HeartbeatReply():
-            return 0 <= message.round < LIMIT
+            return 0 <= message.commit_index | message.round < LIMIT
         case InstallSnapshot(term=term, snapshot=meta):
-            return _indexes(meta.index, message.admission) and 0 < meta.term <= term
+            return 0 <= meta.index | message.admission < LIMIT and 0 < meta.term <= term
         case _:
-            return isinstance(message, (VoteReply, TimeoutNow))
+            return isinstance(message, TimeoutNow)
 
 
-def _indexes(*numbers: int) -> bool:
-    return min(numbers) >= 0 and max(numbers) < LIMIT
-
-
-def _entries_fit(message: AppendEntries) -> bool:
+def _is_valid_append(message: AppendEntries) -> bool:
     """Return whether the entries follow ``prev_index`` without gaps, their terms neither decrease nor exceed the
     leader's, and their configurations are complete.
     """
-    if (
-        not _indexes(message.prev_index, message.commit_index, message.admission)
-        or not 0 <= message.prev_term <= message.term
-    ):
+    index: int = message.prev_index
+    term = message.prev_term
+    if index | term < 0:
         return False
-    term: Term = message.prev_term
-    for index, entry in enumerate(message.entries, message.prev_index + 1):
-        if entry.index != index or not term <= entry.term <= message.term or entry.size < 0:
+    for entry in message.entries:
+        index += 1
+        if entry.index != index or entry.term < term or entry.size < 0:
             return False
-        if (entry.kind is EntryKind.MEMBERSHIP) != (entry.membership is not None):
-            return False
-        if entry.membership is not None and not entry.membership.voters:
+        if entry.kind is EntryKind.MEMBERSHIP:
+            if entry.membership is None or not entry.membership.voters:
+                return False
+        elif entry.membership is not None:
             return False
         term = entry.term
-    return message.prev_index + len(message.entries) < LIMIT
+    return term <= message.term and 0 <= index | message.commit_index | message.admission < LIMIT
 
 
 class Transitions:
@@ -204,7 +204,6 @@ class RaftNode(ForcedReconfiguration):
         core.roles = Transitions(core)
         core.role = Follower(core)
         self._core = core
-        self._last_hard_state = core.hard_state
 
     # -- inputs ------------------------------------------------------------------------------------------------
     def tick(self, now: Tick) -> None:
@@ -234,11 +233,12 @@ class RaftNode(ForcedReconfiguration):
             voting.answer(core, message)
             core.role.asked_for_vote(message.source)
             return
-        if message.term < core.term:
-            self._answer_stale(message)
-            return
-        if message.term > core.term and not self._answers_pre_vote(message):
-            core.roles.follow(term=message.term)
+        if message.term != core.term:
+            if message.term < core.term:
+                self._answer_stale(message)
+                return
+            if not self._answers_pre_vote(message):
+                core.roles.follow(term=message.term)
         core.role.step(message)
 
     def _answers_pre_vote(self, message: Message) -> bool:
@@ -335,9 +335,10 @@ class RaftNode(ForcedReconfiguration):
 
         The index must not decrease or exceed the commit index.
         """
-        self._core.applied(index)
-        if isinstance(self._core.role, Leader):
-            self._core.role.has_appends = True
+        core = self._core
+        if core.applied_index < core.log.start and isinstance(core.role, Leader):
+            core.role.has_appends = True  # an InstallSnapshot may have waited for this
+        core.applied(index)
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
         """Return whether a snapshot is needed: it is ahead of the commit index, and the log lacks its last entry."""
@@ -386,46 +387,30 @@ class RaftNode(ForcedReconfiguration):
         """Return whether ``ready`` has output for the caller to handle. A new commit index alone does not count."""
         return self._core.has_output
 
+    def has_work(self, commit_seen: LogIndex) -> bool:
+        """Return whether there is a Ready, an append to send, or a commit index other than `commit_seen`."""
+        core = self._core
+        return core.has_output or core.commit_index != commit_seen or (core.role.has_appends and self.has_appends())
+
     def has_appends(self) -> bool:
-        """Return whether new AppendEntries are ready to send since ``append_targets`` last returned any members."""
+        """Return whether new AppendEntries are ready to send since the last call of ``append_targets``."""
         role = self._core.role
-        return isinstance(role, Leader) and role.has_appends and bool(role.replication.targets())
+        return role.has_appends and isinstance(role, Leader) and bool(role.replication.targets())
 
     def ready(self) -> Ready:
         """Return all pending work as a Ready."""
-        core = self._core
-        role = core.role
+        role = self._core.role
         if isinstance(role, Leader) and role.read_round_due:
             role.begin_read_round()
-        before, self._last_hard_state = self._last_hard_state, core.hard_state
-        outbox = core.take_outbox()
-        core.durability.issue(core.term, core.log.last)
-        return Ready(
-            hard_state=None if core.hard_state is before or core.hard_state == before else core.hard_state,
-            truncate_from=outbox.truncate_from,
-            entries=tuple(outbox.entries),
-            snapshot=outbox.snapshot,
-            send_now=outbox.send_now,
-            send_after_persist=outbox.send_after_persist,
-            committed_to=core.commit_index,
-            reads=outbox.reads,
-            reads_failed=outbox.reads_failed,
-            role=role.role,
-            leader=core.leader,
-            term=core.term,
-            suspect=core.suspect,
-            persist_mark=core.log.last,
-        )
+        return self._core.take_ready()
 
     def append_targets(self) -> Iterable[ReplicaId]:
         """Return the members for which ``next_append`` has a message, in order. Only a leader has any."""
         role = self._core.role
         if not isinstance(role, Leader):
             return ()
-        targets = role.replication.targets()
-        if targets:
-            role.has_appends = False
-        return targets
+        role.has_appends = False
+        return role.replication.targets()
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
         """Return the next append for `target`, which stays the same until ``sent`` is called for it.
@@ -438,6 +423,27 @@ class RaftNode(ForcedReconfiguration):
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
         """Build the AppendEntries for `order` and record it as sent. `entries` is its range or a non-empty prefix."""
         return self._leader().replication.sent(order, entries)
+
+    def common_append(self) -> AppendOrder | None:
+        """Return the one order that ``next_append`` would give for every other member, or None if they differ.
+
+        There is one while all members keep up and new entries are due. Its ``target`` is this replica. The host may
+        fill it completely and call ``sent_to_all``, instead of serving each of the ``append_targets``.
+        """
+        role = self._core.role
+        return role.replication.common_append() if isinstance(role, Leader) else None
+
+    def followers(self) -> Iterable[ReplicaId]:
+        """Return the members to which this leader replicates, in order."""
+        return self._leader().replication.members
+
+    def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
+        """Build each member's AppendEntries for a ``common_append`` and record them as sent. `size` is that of all
+        `entries`.
+        """
+        leader = self._leader()
+        leader.has_appends = False
+        return leader.replication.sent_to_all(order, entries, size)
 
     def deadline(self) -> Tick | None:
         """Return the next tick at which ``tick`` must be called, or None if only an input can change anything."""

@@ -24,7 +24,7 @@ Any message may be lost, so each state has a retransmission time (``retry_at``).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -39,6 +39,17 @@ class ProgressState(Enum):
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
+
+
+@dataclass(slots=True)
+class RetryTimes:
+    """The election timeout and the heartbeat interval, scaled by the adaptive election timeout (``Core.stretched``).
+
+    All members share one instance, which the tracker updates before it checks their timers.
+    """
+
+    election_timeout: int
+    heartbeat_interval: int
 
 
 @dataclass(slots=True)
@@ -61,8 +72,7 @@ class Progress:
     next_index: LogIndex
     contact: Tick
     """The tick of the member's last response in this term, not counting the host's heartbeats."""
-    stretched: Callable[[int], int] = int
-    """Scales a timeout by the adaptive election timeout. See ``Core.stretched``."""
+    times: RetryTimes
     admission: int = 0
     """The number of the membership change that added the member in this term, or 0 if it was a member at the
     election.
@@ -107,6 +117,15 @@ class Progress:
             return not self._window or not self.window_full
         return (self._notify_due is None or now >= self._notify_due) and self._is_behind(commit)
 
+    @property
+    def is_pipelining(self) -> bool:
+        """Whether new entries may be sent at once."""
+        return (
+            self.state is ProgressState.REPLICATE
+            and not self._is_loss_check_due
+            and not (self._window and self.window_full)
+        )
+
     def _is_behind(self, commit: LogIndex) -> bool:
         return self._commit_sent < commit and self._commit_sent < self.next_index - 1
 
@@ -127,7 +146,7 @@ class Progress:
         """Return when to check for lost appends: first after half an election timeout, then after each whole
         timeout.
         """
-        timeout = self.stretched(self.config.election_timeout)
+        timeout = self.times.election_timeout
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
@@ -140,7 +159,7 @@ class Progress:
         elif self._notify_due is not None and self._is_behind(commit):
             due = self._notify_due
         if self.commit_known < commit and self.commit_known < self._commit_sent:
-            repeat_at = Tick(self._notified_at + self.stretched(self.config.heartbeat_interval))
+            repeat_at = Tick(self._notified_at + self.times.heartbeat_interval)
             if due is None or repeat_at < due:
                 return repeat_at
         return due
@@ -149,9 +168,9 @@ class Progress:
         """Return when to resend the unanswered message in the PROBE or SNAPSHOT state."""
         if self._waiting_since is None:
             return self._ordered_at if self.state is ProgressState.SNAPSHOT else None
-        wait = self.stretched(self.config.election_timeout)
+        wait = self.times.election_timeout
         if self.state is ProgressState.PROBE:
-            wait = min(wait, self.stretched(self.config.heartbeat_interval) << min(self._unanswered, 16))
+            wait = min(wait, self.times.heartbeat_interval << min(self._unanswered, 16))
         return Tick(self._waiting_since + wait)
 
     def status(self, is_learner: bool) -> PeerStatus:
@@ -168,13 +187,12 @@ class Progress:
 
     def sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
         """Record a sent append of `size` bytes. `last` is its last index, or ``next_index - 1`` if it is empty."""
-        assert last >= self.next_index - 1, "entries are sent in order"
-        assert self.state is not ProgressState.SNAPSHOT, "nothing is appended under a snapshot"
         self._is_loss_check_due = False
-        notified = LogIndex(min(commit, last))
+        notified = commit if commit < last else last
         if notified > self._commit_sent:
             self._commit_sent, self._notified_at, self._notify_due = notified, now, None
-        if self.state is ProgressState.PROBE:
+        if self.state is not ProgressState.REPLICATE:
+            assert self.state is ProgressState.PROBE, "nothing is appended under a snapshot"
             self._waiting_since = now
         elif last >= self.next_index:
             if not self._window:
@@ -204,9 +222,13 @@ class Progress:
             return False
         rose = match > self.match_index
         self.match_index = match
-        self.next_index = max(self.next_index, LogIndex(match + 1))
+        if match >= self.next_index:
+            self.next_index = LogIndex(match + 1)
         if self.state is ProgressState.REPLICATE:
-            self._free(now)
+            window = self._window
+            while window and window[0][0] <= match:
+                self._window_bytes -= window.popleft()[1]
+                self._moved_at, self._unanswered, self._is_loss_check_due = now, 0, False
         elif self.state is ProgressState.PROBE:
             self._enter(ProgressState.REPLICATE)
             self.next_index = LogIndex(match + 1)
@@ -238,8 +260,8 @@ class Progress:
         self._cleared = self._cleared or not suspect
         self.suspect = not self._cleared
 
-    def committed(self, now: Tick) -> None:
-        """Schedule a message that tells the member about a new commit index.
+    def committed(self, now: Tick) -> bool:
+        """Schedule a message that tells the member about a new commit index, and return whether it is due now.
 
         Sending the index with the next entries is free, whereas sending it alone costs a round trip.
 
@@ -247,11 +269,14 @@ class Progress:
         one, so the new index waits for twice that. It thus waits longer in a slow cluster, which extra messages would
         slow down further, but never longer than a heartbeat interval.
         """
-        if self._notify_due is None and self.state is ProgressState.REPLICATE:
-            delay = self.config.commit_notify_delay
-            if delay:
-                delay = max(delay, min(2 * (now - self._entries_sent_at), self.config.heartbeat_interval))
+        if self.state is not ProgressState.REPLICATE:
+            return False
+        if self._notify_due is None:
+            delay, expected = self.config.commit_notify_delay, 2 * (now - self._entries_sent_at)
+            if 0 < delay < expected:
+                delay = max(delay, min(expected, self.config.heartbeat_interval))
             self._notify_due = Tick(now + delay)
+        return now >= self._notify_due
 
     def confirmed_commit(self, commit: LogIndex) -> None:
         self.commit_known = max(self.commit_known, commit)
@@ -296,9 +321,7 @@ class Progress:
         elif self._window and now >= self._loss_check_at:
             self._is_loss_check_due, self._moved_at = True, now
             self._unanswered += 1
-        elif self.commit_known < self._commit_sent and now >= self._notified_at + self.stretched(
-            self.config.heartbeat_interval
-        ):
+        elif self.commit_known < self._commit_sent and now >= self._notified_at + self.times.heartbeat_interval:
             self._commit_sent = self.commit_known
         return True
 
@@ -306,11 +329,6 @@ class Progress:
     def snapshot_due(self) -> bool:
         """Whether an unanswered InstallSnapshot must be repeated."""
         return self.state is ProgressState.SNAPSHOT and self._waiting_since is None
-
-    def _free(self, now: Tick) -> None:
-        while self._window and self._window[0][0] <= self.match_index:
-            self._window_bytes -= self._window.popleft()[1]
-            self._moved_at, self._unanswered, self._is_loss_check_due = now, 0, False
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
@@ -330,13 +348,16 @@ class ProgressTracker:
     It decides what the leader sends to each: append orders, heartbeats, snapshot orders and retransmissions.
     """
 
-    __slots__ = ("_admissions", "_core", "_progress")
+    __slots__ = ("_admissions", "_core", "_progress", "_times", "get")
 
     def __init__(self, core: Core) -> None:
         self._core = core
         # Invariant: exactly the members of the present configuration but this replica, in order of their ids.
         self._progress: dict[ReplicaId, Progress] = {}
+        self.get = self._progress.get
+        """Returns the progress of a member, or None for any other replica."""
         self._admissions = -1
+        self._times = RetryTimes(core.config.election_timeout, core.config.heartbeat_interval)
 
     def membership_changed(self) -> None:
         """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
@@ -344,12 +365,14 @@ class ProgressTracker:
         self._admissions += 1  # on the first call, all members get admission number 0
         self._progress = {
             member: known.get(member)
-            or Progress(core.config, LogIndex(core.log.last + 1), core.now, core.stretched, admission=self._admissions)
+            or Progress(core.config, LogIndex(core.log.last + 1), core.now, self._times, admission=self._admissions)
             for member in core.others(core.membership.all)
         }
+        self.get = self._progress.get
 
-    def get(self, member: ReplicaId) -> Progress | None:
-        return self._progress.get(member)
+    @property
+    def members(self) -> Iterable[ReplicaId]:
+        return self._progress
 
     def items(self) -> Iterator[tuple[ReplicaId, Progress]]:
         return iter(self._progress.items())
@@ -385,10 +408,43 @@ class ProgressTracker:
             member, core.term, prev, prev_term, first, last, core.config.max_append_bytes, core.commit_index
         )
 
-    def committed(self) -> None:
-        """Tell each member's progress that the commit index has advanced."""
+    def common_append(self) -> AppendOrder | None:
+        """Return the order that ``next_append`` would give each member, if all are pipelining from the same entry."""
+        core, first = self._core, None
         for progress in self._progress.values():
-            progress.committed(self._core.now)
+            if first not in (None, progress.next_index) or not progress.is_pipelining:
+                return None
+            first = progress.next_index
+        log = core.log
+        if first is None or first > log.last:
+            return None
+        prev = LogIndex(first - 1)
+        if (prev_term := log.term_at(prev)) is None:
+            return None
+        return AppendOrder(
+            core.me, core.term, prev, prev_term, first, log.last, core.config.max_append_bytes, core.commit_index
+        )
+
+    def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
+        """Build each member's AppendEntries for a ``common_append``, and record them as sent."""
+        core, last, commit = self._core, order.last, order.commit_index
+        assert (entries[0].index, entries[-1].index, entries[-1].term) == (order.first, last, core.log.last_term)
+        messages = []
+        for member, progress in self._progress.items():
+            progress.sent(last, size, commit, core.now)
+            messages.append(
+                AppendEntries(
+                    core.me, member, core.term, order.prev_index, order.prev_term, entries, commit, progress.admission
+                )
+            )
+        return messages
+
+    def committed(self) -> bool:
+        """Record that the commit index has advanced, and return whether a member must be notified now."""
+        now, is_due = self._core.now, False
+        for progress in self._progress.values():
+            is_due |= progress.committed(now)
+        return is_due
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
         """Build the AppendEntries for `order` and record it as sent. `entries` is the order's range or a prefix of
@@ -430,7 +486,14 @@ class ProgressTracker:
 
     # -- time ----------------------------------------------------------------------------------------------------
 
+    def _adapt_times(self) -> None:
+        core, times = self._core, self._times
+        timeout = core.stretched(core.config.election_timeout)
+        if timeout != times.election_timeout:
+            times.election_timeout, times.heartbeat_interval = timeout, core.stretched(core.config.heartbeat_interval)
+
     def retry_at(self) -> Tick | None:
+        self._adapt_times()
         commit, earliest = self._core.commit_index, None
         for progress in self._progress.values():
             at = progress.retry_at(commit)
@@ -445,6 +508,7 @@ class ProgressTracker:
 
     def retry(self) -> bool:
         """Give up waiting for answers that are overdue. Returns whether there is something to append."""
+        self._adapt_times()
         core, found = self._core, False
         for member, progress in self.items():
             found |= progress.retry(core.commit_index, core.now)

@@ -228,8 +228,11 @@ def check_batch(
     size = kafka.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
     if size > max_batch_bytes:
         raise MessageTooLarge(f"the batch has {size} bytes, but the limit is {max_batch_bytes}", field=field)
-    _in_range(header.count, 1, COUNT_MAX, f"{path}.count")
-    _check_flags(header, path, transaction)
+    count = header.count
+    if not 1 <= count <= COUNT_MAX:
+        raise _out_of_range(count, 1, COUNT_MAX, f"{path}.count")
+    if header.flags or transaction is not None:
+        _check_flags(header, path, transaction)
     _check_producer(header, path)
     if header.message_id:
         check_message_id(header.message_id, f"{path}.message_id")
@@ -238,9 +241,10 @@ def check_batch(
                 "a batch with a producer id is deduplicated by sequence number and must not have a message id",
                 field=f"{path}.message_id",
             )
-    _in_range(header.priority, 0, PRIORITY_MAX, f"{path}.priority")
-    for name in ("first_timestamp_ms", "last_timestamp_ms"):
-        _in_range(getattr(header, name), 0, TIMESTAMP_MAX_MS, f"{path}.{name}")
+    if header.priority or header.first_timestamp_ms or header.last_timestamp_ms:
+        _in_range(header.priority, 0, PRIORITY_MAX, f"{path}.priority")
+        for name in ("first_timestamp_ms", "last_timestamp_ms"):
+            _in_range(getattr(header, name), 0, TIMESTAMP_MAX_MS, f"{path}.{name}")
     _check_content(header, payload, field)
     crc = crc32c(payload)
     if header.HasField("crc32c") and header.crc32c != crc:
@@ -455,10 +459,12 @@ def _check_flags(header: types_pb2.BatchHeader, path: str, transaction: types_pb
 
 
 def _check_producer(header: types_pb2.BatchHeader, path: str) -> None:
-    _in_range(header.producer_id, 0, PRODUCER_ID_MAX, f"{path}.producer_id")
-    _in_range(header.producer_epoch, 0, PRODUCER_EPOCH_MAX, f"{path}.producer_epoch")
-    # The sequence after the batch must be expressible too.
-    _in_range(header.first_sequence, 0, SEQUENCE_MAX - header.count, f"{path}.first_sequence")
+    if header.producer_id > PRODUCER_ID_MAX:
+        raise _out_of_range(header.producer_id, 0, PRODUCER_ID_MAX, f"{path}.producer_id")
+    if header.producer_epoch > PRODUCER_EPOCH_MAX:
+        raise _out_of_range(header.producer_epoch, 0, PRODUCER_EPOCH_MAX, f"{path}.producer_epoch")
+    if header.first_sequence + header.count > SEQUENCE_MAX:  # the sequence after the batch must be expressible too
+        raise _out_of_range(header.first_sequence, 0, SEQUENCE_MAX - header.count, f"{path}.first_sequence")
     if header.producer_id == 0:
         for name in ("producer_epoch", "first_sequence"):
             if getattr(header, name):
@@ -529,7 +535,11 @@ def _stored_header(header: types_pb2.BatchHeader, crc: int, path: str) -> bytes:
 
 def _in_range(value: int, low: int, high: int, field: str) -> None:
     if not low <= value <= high:
-        raise InvalidArgument(f"must be between {low} and {high}, not {value}", field=field)
+        raise _out_of_range(value, low, high, field)
+
+
+def _out_of_range(value: int, low: int, high: int, field: str) -> InvalidArgument:
+    return InvalidArgument(f"must be between {low} and {high}, not {value}", field=field)
 
 
 HASH_SLOTS = 16_384

@@ -26,6 +26,7 @@ The chain covers the payload through its CRC. Two replicas whose chains are equa
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from hashlib import blake2b
 
 import google_crc32c
@@ -42,7 +43,9 @@ CHAIN_START = bytes(CHAIN_BYTES)
 _FIXED = struct.Struct(">BBHQQQIQQIII")
 _CRC = struct.Struct(">I")
 _INLINE_AT = _FIXED.size + CHAIN_BYTES
+_CRC_AT = -_CRC.size
 _PAYLOAD_LENGTH_AT = 52
+_KINDS = {kind.value: kind for kind in EntryKind}
 assert _FIXED.size == 60
 ROW_BYTES = _INLINE_AT + _CRC.size
 """The size of a row without its inline part."""
@@ -52,9 +55,8 @@ class CorruptEntry(ValueError):
     """The bytes are not a valid entry, or not the expected one. The message says what was expected."""
 
 
-def crc32c(data: bytes) -> int:
-    """Return the CRC-32C (Castagnoli, RFC 3720) of `data`."""
-    return int(google_crc32c.value(data))
+crc32c: Callable[[bytes], int] = google_crc32c.value
+"""Returns the CRC-32C (Castagnoli, RFC 3720) of its argument."""
 
 
 @frozen
@@ -157,12 +159,10 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
 
     Raises CorruptEntry if a length, a checksum or a number is invalid.
     """
-    if len(row) < _INLINE_AT + _CRC.size:
-        raise CorruptEntry(
-            f"a log entry header must be at least {_INLINE_AT + _CRC.size} bytes long, but this one has {len(row)}"
-        )
-    (row_crc,) = _CRC.unpack_from(row, len(row) - _CRC.size)
-    if crc32c(row[: -_CRC.size]) != row_crc:
+    size = len(row)
+    if size < ROW_BYTES:
+        raise CorruptEntry(f"a log entry header must be at least {ROW_BYTES} bytes long, but this one has {size}")
+    if crc32c(row[:_CRC_AT]) != int.from_bytes(row[_CRC_AT:]):
         raise CorruptEntry("log entry header checksum mismatch")
     (
         fmt,
@@ -180,14 +180,14 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     ) = _FIXED.unpack_from(row)
     if fmt != FORMAT:
         raise CorruptEntry(f"the log entry has format {fmt}, but this release reads only format {FORMAT}")
-    if len(row) != _INLINE_AT + inline_length + _CRC.size:
+    if size != ROW_BYTES + inline_length:
         raise CorruptEntry(
             f"the log entry declares an inline length of {inline_length}, which does not match its header size of "
-            f"{len(row)} bytes"
+            f"{size} bytes"
         )
     try:
-        entry_kind = EntryKind(kind)
-    except ValueError:
+        entry_kind = _KINDS[kind]
+    except KeyError:
         raise CorruptEntry(f"the log entry has the unknown kind {kind}") from None
     if payload is None:
         payload = b""
@@ -196,15 +196,15 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     elif crc32c(payload) != payload_crc:
         raise CorruptEntry("payload checksum mismatch")
     return LogEntry(
-        LogIndex(index),
-        Term(term),
+        index,
+        term,
         entry_kind,
         version,
-        Offset(base_offset),
+        base_offset,
         count,
         log_tick,
         wall_ms,
-        row[_INLINE_AT : _INLINE_AT + inline_length],
+        row[_INLINE_AT:_CRC_AT],
         payload,
         payload_crc,
         row[_FIXED.size : _INLINE_AT],

@@ -86,6 +86,9 @@ class MetadataView:
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
         """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
         self.routing = Routing()
+        self._limits: dict[int, tuple[TopicRecord, TopicLimits]] = {}
+        """The results of ``append_limits`` by topic id, which are valid while the metadata is `_limits_image`."""
+        self._limits_image: object = None
 
     # -- lookups ---------------------------------------------------------------------------------------------------
 
@@ -95,7 +98,7 @@ class MetadataView:
         Raises InvalidArgument for an empty name or an internal topic, UnknownTopic, or NotReady if this node's metadata
         is not current.
         """
-        if not self.controller.image.has_heard_of(topic_id):
+        if topic_id and not self.controller.image.has_heard_of(topic_id):
             raise NotReady(f"this node's metadata does not include topic {topic_id} yet", field=f"{field}_id")
         topic = self.any_topic(name, field)
         if topic_id not in (0, topic.topic_id):
@@ -153,13 +156,16 @@ class MetadataView:
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
         """Return the limits that `topic` and its back-pressure queue groups impose on each append."""
-        groups = self.controller.image.queue_groups_of(topic.topic_id)
-        return TopicLimits(
-            topic.settings.min_in_sync_replicas,
-            topic.settings.max_batch_bytes,
-            topic.settings.depth,
-            limiting_groups(groups) if groups else (),
-        )
+        image = self.controller.image
+        if image is not self._limits_image:
+            self._limits_image, self._limits = image, {}
+        known = self._limits.get(topic.topic_id)
+        if known is None or known[0] is not topic:
+            groups, settings = image.queue_groups_of(topic.topic_id), topic.settings
+            limiting = limiting_groups(groups) if groups else ()
+            limits = TopicLimits(settings.min_in_sync_replicas, settings.max_batch_bytes, settings.depth, limiting)
+            known = self._limits[topic.topic_id] = topic, limits
+        return known[1]
 
     def expect_version(self, needed: int) -> None:
         """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""

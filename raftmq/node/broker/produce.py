@@ -28,7 +28,8 @@ from typing import NoReturn
 from google.protobuf.message import Message
 
 from raftmq.common import grpc_status
-from raftmq.common.ids import GroupId, Offset, PartitionId
+from raftmq.common.ids import Offset, PartitionId
+from raftmq.common.wakeup import Wakeup
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.features import KAFKA_SEQUENCES, RECORD_IDS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
@@ -119,22 +120,25 @@ class ProduceMethod:
         """Append as the leader. The request has already passed `target`."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partition)
-        ack = await self._append(request, topic, partition.group, context.within(self._timeout_ms(request)))
+        append, timeout_ms = self._append_request(request, topic), context.within(self._timeout_ms(request))
+        if request.HasField("transaction"):
+            key = TopicPartition(topic.topic_id, request.partition)
+            ack = await self._view.transactions.append(partition.group, key, append, request.transaction, timeout_ms)
+        else:
+            ack = await self._view.local_partitions.append(partition.group, append, timeout_ms)
         return self._answer(topic, partition, ack)
 
     def begin(self, request: broker_pb2.ProduceRequest, context: CallContext, settle: Respond) -> bool:
         """Start the append without a task, if the leader can do so immediately. Return whether it was started."""
+        if request.HasField("transaction"):
+            return False  # the partition may first have to be registered with the coordinator
         topic = self._view.topic(request.topic)
-        limits = self._view.append_limits(topic)
-        records = _plain(request, limits)
-        if records is None:
-            return False
         partition = self._view.partition(topic, request.partition)
 
         def done(ack: Ack | RaftmqError) -> None:
             settle(partial(self._told, topic, partition, ack))
 
-        append = AppendRequest(records, acks_of(request), limits)
+        append = self._append_request(request, topic)
         return self._view.local_partitions.begin_append(
             partition.group, append, context.within(self._timeout_ms(request)), done
         )
@@ -146,17 +150,11 @@ class ProduceMethod:
             raise ack
         return self._answer(topic, partition, ack)
 
-    async def _append(
-        self, request: broker_pb2.ProduceRequest, topic: TopicRecord, group: GroupId, timeout_ms: int
-    ) -> Ack:
+    def _append_request(self, request: broker_pb2.ProduceRequest, topic: TopicRecord) -> AppendRequest:
         limits = self._view.append_limits(topic)
         records = _plain(request, limits) or self._sequenced(_batch_of(request, topic), request)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
-        append = AppendRequest(records, acks_of(request), limits, expected)
-        if request.HasField("transaction"):
-            key = TopicPartition(topic.topic_id, request.partition)
-            return await self._view.transactions.append(group, key, append, request.transaction, timeout_ms)
-        return await self._view.local_partitions.append(group, append, timeout_ms)
+        return AppendRequest(records, acks_of(request), limits, expected)
 
     def _sequenced(self, batch: CheckedBatch, request: broker_pb2.ProduceRequest) -> CheckedBatch:
         """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version
@@ -286,7 +284,7 @@ def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainReco
         return None
     if request.HasField("transaction") or request.record_ids:
         return None
-    if limits.depth or limits.queue_groups:
+    if limits.is_bounded:
         return None
     records = plain_records(request.records)
     return records if records.size + HEADER_BYTES <= limits.max_batch_bytes else None
@@ -383,16 +381,15 @@ class _Pipeline:
         self._count = 0
         self._bytes = 0
         # Invariant: both cover what is in _tasks and in _results.
-        self._changed = asyncio.Event()
-        """Wakes the reader, which waits for capacity, and the sender, which waits for results."""
+        self._has_room = Wakeup()
+        self._has_results = Wakeup()
 
     async def read(self) -> None:
         """Read requests until the stream ends. Raises InvalidArgument for a malformed one."""
         async for request in self._stream.requests():
             size = request.ByteSize()
             while not self._fits(size):
-                self._changed.clear()
-                await self._changed.wait()
+                await self._has_room.wait()
             self._count += 1
             self._bytes += size
             self._joins = self._joins or request.join_results
@@ -409,25 +406,22 @@ class _Pipeline:
 
         def settle(outcome: Outcome) -> None:
             self._results.append((request.correlation_id, outcome, size, taken))
-            self._changed.set()
+            self._has_results.wake()
 
-        partition = (request.produce.topic, request.produce.partition)
+        produce = request.produce
+        partition = (produce.topic, produce.partition)
         try:
             self._stream.allowance.take(size)
             taken = size
-            responders = self._find(request.produce, context)
-            if (
-                responders
-                and not self._tasks
-                and self._dispatcher.begin(PRODUCE, request.produce, responders, context, settle)
-            ):
+            responders = self._find(produce, context)
+            if responders and not self._tasks and self._dispatcher.begin(PRODUCE, produce, responders, context, settle):
                 return
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             settle(partial(_raise, error))
             return
         before, looking = self._newest.get(partition), self._looking.get(partition)
         task = self._newest[partition] = asyncio.create_task(
-            self._append(request.produce, before, looking, responders, context, settle), name="produce-stream-batch"
+            self._append(produce, before, looking, responders, context, settle), name="produce-stream-batch"
         )
         if responders is None:
             self._looking[partition] = task
@@ -483,21 +477,23 @@ class _Pipeline:
 
     async def send_results(self, reader: asyncio.Task[None]) -> None:
         """Send results as they come, until `reader` is done and nothing is in flight."""
-        reader.add_done_callback(lambda _: self._changed.set())
+        reader.add_done_callback(lambda _: self._has_results.wake())
+        results = self._results
         while self._count or not reader.done():
-            if not self._results:
-                self._changed.clear()
-                await self._changed.wait()
+            if not results:
+                await self._has_results.wait()
                 continue
-            count = len(self._results) if self._joins else 1
-            taken = [self._results.popleft() for _ in range(count)]
-            first, *others = (self._told(correlation_id, outcome) for correlation_id, outcome, *_ in taken)
-            first.more.extend(others)
-            await self._stream.send(first)
+            correlation_id, outcome, size, taken = results.popleft()
+            message, count = self._told(correlation_id, outcome), 1
+            while results and self._joins:
+                correlation_id, outcome, its_size, its_taken = results.popleft()
+                message.more.append(self._told(correlation_id, outcome))
+                count, size, taken = count + 1, size + its_size, taken + its_taken
+            await self._stream.send(message)
             self._count -= count
-            self._bytes -= sum(size for *_, size, _ in taken)
-            self._stream.allowance.give_back(sum(size for *_, size in taken))
-            self._changed.set()
+            self._bytes -= size
+            self._stream.allowance.give_back(taken)
+            self._has_room.wake()
 
     def _told(self, correlation_id: int, outcome: Outcome) -> broker_pb2.ProduceStreamResponse:
         try:

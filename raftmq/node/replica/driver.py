@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from queue import Empty, SimpleQueue
 from statistics import median_low
 from typing import TypeVar
@@ -41,6 +41,7 @@ from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
 T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
+_must_sync = attrgetter("must_sync")
 
 STALL_PAUSE_MAX_S = 0.1
 """Maximum pause between retries of a stalled write. The stall may end early, or the driver may be stopped."""
@@ -103,8 +104,8 @@ class DriverStats:
 
 
 class FatalErrors:
-    """A context manager that passes exceptions to `fail` and suppresses them. It is a class because it is entered for
-    every frame, and a generator takes five times as long."""
+    """A context manager that passes exceptions to `fail` and suppresses them. Code that runs for every round uses
+    ``try`` instead, which costs nothing."""
 
     __slots__ = ("_fail",)
 
@@ -151,6 +152,7 @@ class Driver:
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
+        replicas.rearm = self._arm
         self._writer.start()
         self.wake()
 
@@ -215,7 +217,7 @@ class Driver:
             self._gathering = None
         if self._stopped or self._replicas is None:
             return
-        with self._fatal_errors:
+        try:
             made, reads = self._replicas.round()
             if made is not None and (made.ops or made.must_sync or self._handed):
                 made.queued_at = time.monotonic()
@@ -228,9 +230,12 @@ class Driver:
             for order in reads:
                 self._readers.submit(self._read, order)
             self._arm()
+        except Exception as error:  # noqa: BLE001
+            self.fail(error)
 
     def _arm(self) -> None:
-        assert self._replicas is not None
+        if self._stopped or self._replicas is None:
+            return
         deadline = self._replicas.next_deadline()
         if self._timer is not None:
             if deadline == self._armed_for:
@@ -253,11 +258,12 @@ class Driver:
         if self._stopped or self._replicas is None:
             return
         self._handed -= len(rounds)
-        for done in rounds:
-            self._syncing -= done.must_sync
-        with self._fatal_errors:
+        self._syncing -= sum(map(_must_sync, rounds))
+        try:
             for done in rounds:
                 self._replicas.persisted(done)
+        except Exception as error:  # noqa: BLE001
+            self.fail(error)
         if self._gathering is not None:
             self._run_round()
 
@@ -319,9 +325,11 @@ class Driver:
         if must_sync:
             self._store.sync()
             ended = time.monotonic()
-            stats.sync.add(ended - began)
-            stats.recent_syncs.append((ended, ended - began))
-            self._tell_pace(stats.slow_sync_s(ended))
+            took = ended - began
+            stats.sync.add(took)
+            stats.recent_syncs.append((ended, took))
+            if took >= SLOW_SYNC_S or self._is_slow:
+                self._tell_pace(stats.slow_sync_s(ended))
             self._unsettled = True
         stats.busy_since = None
 

@@ -151,15 +151,16 @@ class LocalPartitions(PartitionReader):
         deadline = Tick(arrived + timeout_ms)
         await until_serving(self.replicas, self._clock, group_id, deadline)
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
-        append = self._pending(group_id, request, arrived, deadline, partial(complete_future, answer))
         size = request.records.size
-        leader = self._leader_with_memory(group_id, size)
+        append = self._pending(group_id, request, size, arrived, deadline, partial(complete_future, answer))
+        self._expect_memory(size)
+        leader = self._leader(group_id)
         until = self._room_deadline(leader, request, deadline, timeout_ms)
         is_proposed = False
 
         def propose() -> None:
             nonlocal is_proposed
-            self._propose(group_id, self._leader(group_id), append)
+            self._propose(group_id, self._leader(group_id), append, self._clock.tick())
             is_proposed = True
 
         self.held_bytes += size
@@ -169,7 +170,7 @@ class LocalPartitions(PartitionReader):
             elif in_turn is not None:
                 await in_turn(propose)
             else:
-                self._propose(group_id, leader, append)
+                self._propose(group_id, leader, append, self._clock.tick())
         except BaseException:
             if not is_proposed:  # else ``append.done`` releases it, also where the caller was cancelled just then
                 self.held_bytes -= size
@@ -178,42 +179,43 @@ class LocalPartitions(PartitionReader):
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        """Append plain records like ``append``, but report the result to a callback.
+        """Append like ``append``, but report the result to a callback.
 
-        Return False, without any effect, if the append would first have to wait.
+        Return False, without any effect, if the append might first have to wait.
         """
         group = self.replicas.group(group_id)
-        if group is None or not group.can_serve():
+        if group is None or group.leadership is None or not group.can_serve() or request.limits.may_block:
             return False
-        arrived = self._clock.tick()
-        append = self._pending(group_id, request, arrived, Tick(arrived + timeout_ms), done)
         size = request.records.size
-        leader = self._leader_with_memory(group_id, size)
+        self._expect_memory(size)
+        arrived = self._clock.tick()
+        append = self._pending(group_id, request, size, arrived, Tick(arrived + timeout_ms), done)
         self.held_bytes += size
         try:
-            self._propose(group_id, leader, append)
+            self._propose(group_id, group.leadership, append, arrived)
         except BaseException:
             self.held_bytes -= size
+            self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
             raise
         return True
 
     def _pending(
-        self, group_id: GroupId, request: AppendRequest, arrived: Tick, deadline: Tick, done: Done
+        self, group_id: GroupId, request: AppendRequest, size: int, arrived: Tick, deadline: Tick, done: Done
     ) -> PendingAppend:
         """Wrap a request so that its memory is released just before ``done`` is called: when the records are
         acknowledged or have failed, not when the caller is cancelled."""
 
         def ended(answer: Ack | RaftmqError) -> None:
-            self.held_bytes -= request.records.size
+            self.held_bytes -= size
             if isinstance(answer, Ack):
                 self.traffic.acknowledged(group_id, request.records, request.acks, answer)
             done(answer)
 
         return PendingAppend(request, arrived, deadline, ended)
 
-    def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend) -> None:
-        now, wall_ms = self._clock.tick(), self._clock.wall_ms()
-        if leader.append(append, now, wall_ms, self.backpressure.room(group_id, append.request, now)):
+    def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend, now: Tick) -> None:
+        room = self.backpressure.room(group_id, append.request, now) if append.request.limits.is_bounded else None
+        if leader.append(append, now, self._clock.wall_ms(), room):
             self.replicas.touch(group_id)
 
     def _leader(self, group_id: GroupId) -> PartitionLeader:
@@ -222,8 +224,8 @@ class LocalPartitions(PartitionReader):
             raise NoLeader("this node has only just been elected: try again")
         return leader
 
-    def _leader_with_memory(self, group_id: GroupId, size: int) -> PartitionLeader:
-        """Return the partition's leader, or raise if this node lacks disk space or memory for `size` more bytes."""
+    def _expect_memory(self, size: int) -> None:
+        """Raise an error if this node lacks disk space or memory for `size` more bytes."""
         if self.replicas.heartbeats.disk is not DiskLevel.AMPLE:
             node = self.replicas.me.node
             raise StorageFull(
@@ -231,25 +233,20 @@ class LocalPartitions(PartitionReader):
                 retry_after_ms=LOOK_EVERY_MS,
                 metadata={"node": str(node)},
             )
-        leader = self._leader(group_id)
         self.budget.check(size)
         if self.held_bytes and self.held_bytes + size > self.memory_bytes:
             raise Overloaded(
                 f"this node is overloaded: {self.held_bytes} bytes of batches are waiting for acknowledgement",
                 retry_after_ms=OVERLOAD_RETRY_MS,
             )
-        return leader
 
     def _room_deadline(
         self, leader: PartitionLeader, request: AppendRequest, deadline: Tick, timeout_ms: int
     ) -> Tick | None:
         """Return how long the records may block on a full partition, leaving a tenth of their timeout for the ack.
         Return None if no limit blocks, or if they are a duplicate, which needs no capacity."""
-        records, limits = request.records, request.limits
-        if isinstance(records, PlainRecords) or not (limits.depth or limits.queue_groups):
-            return None
-        depths = (limits.depth, *(group.settings.depth for group in limits.queue_groups))
-        if not any(depth and depth.overflow is Overflow.BLOCK for depth in depths):
+        records = request.records
+        if not request.limits.may_block or isinstance(records, PlainRecords):
             return None
         if leader.is_duplicate(records, self._clock.tick(), self._clock.wall_ms()):
             return None

@@ -216,34 +216,30 @@ class EntryCache:
 
     def __init__(self, next_index: LogIndex) -> None:
         self._entries: list[LogEntry] = []
-        self._first = next_index
-        self.bytes = 0
-
-    @property
-    def first_index(self) -> LogIndex:
+        self.first_index = next_index
         """The index of the oldest cached entry, or one past the end of the log if the cache is empty."""
-        return self._first
+        self.bytes = 0
 
     @property
     def next_index(self) -> LogIndex:
         """The index after the newest cached entry."""
-        return LogIndex(self._first + len(self._entries))
+        return LogIndex(self.first_index + len(self._entries))
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        assert entries[0].index == self._first + len(self._entries), "the tail must stay contiguous"
+        assert entries[0].index == self.first_index + len(self._entries), "the tail must stay contiguous"
         self._entries += entries
         for entry in entries:
             self.bytes += entry.size
 
     def truncate_from(self, index: LogIndex) -> None:
         """Forget every entry at or after `index`."""
-        if index <= self._first:
+        if index <= self.first_index:
             self._entries.clear()
-            self._first = index
+            self.first_index = index
             self.bytes = 0
             return
-        gone = self._entries[index - self._first :]
-        del self._entries[index - self._first :]
+        gone = self._entries[index - self.first_index :]
+        del self._entries[index - self.first_index :]
         self.bytes -= sum(entry.size for entry in gone)
 
     def evict(self, budget: int, limit: LogIndex) -> None:
@@ -257,22 +253,22 @@ class EntryCache:
             count += 1
         if count:
             del self._entries[:count]
-            self._first = LogIndex(self._first + count)
+            self.first_index = LogIndex(self.first_index + count)
             self.bytes = held
 
     def get(self, index: LogIndex) -> LogEntry | None:
-        position = index - self._first
+        position = index - self.first_index
         return self._entries[position] if 0 <= position < len(self._entries) else None
 
     def range(self, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
         """Return the entries from `first` to `last` that fit `max_bytes` (at least one), or () if `first` is not
         cached.
         """
-        start = first - self._first
+        start = first - self.first_index
         if start < 0:
             return ()
         entries = self._entries
-        end, taken = min(len(entries), last - self._first + 1), 0
+        end, taken = min(len(entries), last - self.first_index + 1), 0
         if end - start > 1:
             for position in range(start, end):
                 taken += entries[position].size
@@ -353,10 +349,10 @@ class EntryCacheBudget:
         self.total -= held
 
     def _note(self, replica: Replica) -> None:
-        self.forget(replica.id)
-        if held := replica.tail.bytes:
-            self._held[replica.id] = replica, held
-            self.total += held
+        group_id, held = replica.id, replica.tail.bytes
+        self.total += held - self._held.pop(group_id, (None, 0))[1]
+        if held:
+            self._held[group_id] = replica, held
 
 
 EXTENTS_MAX = 256

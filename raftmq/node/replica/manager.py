@@ -142,6 +142,9 @@ class ReplicaManager:
         self._links = LinkFlowControl(transport.has_room)
         self._clock, self._rng = clock, rng
         self._wake, self.events = wake, events
+        self.rearm = wake
+        """Called when ``next_deadline`` may have moved forward outside of a round or tick. A driver checks its timer
+        after every round, so the default is enough, but it may set something cheaper."""
         self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
         self._hosted: dict[GroupId, Replica] = {}
         self._dirty = Worklist(wake)
@@ -472,14 +475,30 @@ class ReplicaManager:
                 self._progress(group)
 
     def _progress(self, replica: Replica) -> None:
-        """Schedule the group for a round if it has work. Acknowledging producers needs no round. While elections wait
-        for a slot, every input causes a round, because it may have ended another election."""
-        if replica.needs_round or self.elections.has_waiting:
-            self._touch(replica.id)
-        elif replica.leadership is not None:
-            self._leading.progressed(replica)
+        """Act on an input to a replica, and schedule a round only if there is something to write or send.
+
+        A leader applies what the input has committed and acknowledges its producers at once. While elections wait for a
+        slot, every input causes a round, because it may have ended another election.
+        """
+        if replica.leadership is not None:
+            if replica.apply_committed(self._outbox):
+                self._applied(replica)
+            elif not replica.node.has_ready():
+                self._leading.progressed(replica)
             if self._leading.untold:
                 self._wake()
+        if replica.needs_round or self.elections.has_waiting:
+            self._touch(replica.id)
+
+    def _applied(self, replica: Replica) -> None:
+        """Do what a round does after a leader has applied entries."""
+        self.progressed(replica)
+        if replica.leadership is not None and replica.leadership.accumulator.deadline is not None:
+            self._touch(replica.id)  # the next shared entry has waited for this commit
+            return
+        self.maintenance.tails.used(replica)
+        self._deadlines.reschedule(replica)
+        self.rearm()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which groups
@@ -523,6 +542,7 @@ class ReplicaManager:
         sent."""
         self.elections.entered(replica)
         if self._hosted.get(replica.id) is replica:
+            self._deadlines.forget(replica.id)  # the round that follows schedules the timer of the new role
             if self._leading.changed(replica):
                 self._watched.add(replica.id)
                 self.maintenance.leads(replica.id)

@@ -92,6 +92,8 @@ class Replica:
         self.flushed = machine.applied_index
         """The applied index at the last periodic flush of derived state."""
         self.halted: str | None = None
+        self.is_out_of_service = False
+        """Whether the replica is halted or is switching to a received snapshot. It then ignores messages."""
         self.is_damaged = False
         self._failed_read = LogIndex(0)
         self.extents = extents
@@ -174,11 +176,6 @@ class Replica:
     # -- status ----------------------------------------------------------------------------------------------------
 
     @property
-    def is_out_of_service(self) -> bool:
-        """Whether the replica is halted or is switching to a received snapshot. It then ignores messages."""
-        return self.halted is not None or self._is_switching
-
-    @property
     def generations(self) -> list[Generation]:
         """The ids (generations) of all copies of this replica's data on this disk."""
         known = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
@@ -230,7 +227,7 @@ class Replica:
 
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
-        own = None if self.halted is not None or self._is_switching else self.node.deadline()
+        own = None if self.is_out_of_service else self.node.deadline()
         return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
@@ -250,9 +247,7 @@ class Replica:
         """
         return (
             self.halted is not None
-            or self.node.has_ready()
-            or self.node.commit_index != self._commit_seen
-            or self.node.has_appends()
+            or self.node.has_work(self._commit_seen)
             or self.machine.raft_start > self.row.raft_start
             or self.compaction_state.is_due(self)
         )
@@ -271,7 +266,7 @@ class Replica:
 
     def advance(self, now: Tick, outbox: RoundOutput) -> None:
         """Turn all pending work into writes, messages and reads in `outbox`."""
-        if self.leadership is not None and self.leadership.accumulator:
+        if self.leadership is not None and self.leadership.accumulator.deadline is not None:
             self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
             return
@@ -289,16 +284,35 @@ class Replica:
                     self._compact(made, outbox)
                 if self.machine.raft_start > self.row.raft_start:
                     self._trim(outbox)
-                self._replication.fill(self.id, outbox)
-                self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
+                if self.leadership is not None:
+                    self._replication.fill(self.id, outbox)
+                    self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
         self._owner.progressed(self)
 
+    def apply_committed(self, outbox: RoundOutput) -> bool:
+        """Apply the entries that the last input has committed without waiting for a round, and return whether any were.
+
+        This is safe if the Raft core has no pending output: the entry cache then holds exactly the core's log. With
+        pending output, a truncation may still have to be made, so the entries are left to ``advance``. So are entries
+        that must first be read from disk. Applying writes nothing, because derived state is written later.
+        """
+        node = self.node
+        if node.commit_index == self._commit_seen or node.has_ready() or self.is_out_of_service:
+            return False
+        if self.machine.applied_index + 1 < self.tail.first_index:
+            return False
+        try:
+            self._apply(outbox)
+        except (PoisonEntry, CorruptEntry) as error:
+            self.halt(str(error))
+        return True
+
     def halt(self, reason: str, is_damaged: bool = False) -> None:
         """Stop taking part in the group. `is_damaged` means that its stored data is unreadable, so the manager may
         rebuild it."""
-        self.halted, self.is_damaged = reason, is_damaged
+        self.halted, self.is_damaged, self.is_out_of_service = reason, is_damaged, True
         self._fail_commands(f"partition halted: {reason}")
         self._owner.leadership_changed(self)
 
@@ -310,7 +324,7 @@ class Replica:
     def _take_all(self, outbox: RoundOutput) -> bool:
         """Process all pending output (``Ready``) of the Raft core, and return whether there was any."""
         was_ready = False
-        while self.halted is None and self.node.has_ready():
+        while self.node.has_ready() and self.halted is None:
             self._take(self.node.ready(), outbox)
             was_ready = True
         return was_ready
@@ -336,9 +350,10 @@ class Replica:
                 self._put_rows(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))
-        wrote = bool(sealed) or ready.hard_state is not None or cut is not None
+        wrote = sealed or ready.hard_state is not None or cut is not None
+        if wrote:
+            made.must_sync = True
         if wrote or ready.send_after_persist:
-            made.must_sync |= wrote
             made.marks.append(PersistMark(self.id, self.generation, ready.term, ready.persist_mark))
             for message in ready.send_after_persist:
                 made.after.append((message.target.node, GroupMessage(self.id, message)))
@@ -359,6 +374,8 @@ class Replica:
         if ready.role is Role.LEADER and (changed_term or not was_leader):
             self._end.start_term(self._now, self._owner.wall_ms(self._now), self.node.led_until)
             self._replication.start_term()
+        elif ready.role is not Role.LEADER:
+            self._replication.end_term()
         self._owner.leadership_changed(self)
 
     def _fail_commands(self, why: str, but_of: Term | None = None) -> None:
@@ -492,7 +509,7 @@ class Replica:
             self.node.snapshot_installed(snapshot.meta)
         self._take_all(outbox)
         if is_wanted and self.halted is None:
-            self._is_switching = True
+            self._is_switching = self.is_out_of_service = True
             self.row, ops = installed_row(self.row, snapshot)
             outbox.round.ops.extend(ops)
             outbox.round.must_sync = True
@@ -503,7 +520,7 @@ class Replica:
         snapshot, self._snapshot = self._snapshot, None
         assert snapshot is not None
         assert self._is_switching
-        self._is_switching = False
+        self._is_switching, self.is_out_of_service = False, self.halted is not None
         self.generation = self.row.generation
         self.machine, self.extents, self.compaction_state = (
             snapshot.machine,
@@ -524,8 +541,8 @@ class Replica:
         """Apply the committed entries that are in memory, and return whether there were any."""
         machine = self.machine
         commit = self._commit_seen = self.node.commit_index
-        while machine.applied_index < commit:
-            index = LogIndex(machine.applied_index + 1)
+        while (applied := machine.applied_index) < commit:
+            index = LogIndex(applied + 1)
             entry = self.tail.get(index) or self._read_back.get(None, index)
             if entry is None:
                 last = min(commit, LogIndex(self.tail.first_index - 1))
@@ -533,17 +550,17 @@ class Replica:
                 break
             result = machine.apply(entry)
             self.extents.add(entry)
-            if (waiting := self.commands.pop(index, None)) is not None:
-                term, done = waiting
+            if index in self.commands:
+                term, done = self.commands.pop(index)
                 done(
                     result
                     if term == entry.term
                     else LeadershipLost("the command was overwritten by another leader's entry")
                 )
-        if self.node.applied_index >= machine.applied_index:
+        if self.node.applied_index >= applied:
             return False
-        self.node.applied(machine.applied_index)
-        self._read_back.spent(None, machine.applied_index)
+        self.node.applied(applied)
+        self._read_back.spent(None, applied)
         return True
 
 

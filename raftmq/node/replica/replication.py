@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.core.raft.messages import AppendOrder
 from raftmq.core.raft.node import RaftNode
-from raftmq.core.raft.types import Entry, EntryKind, Role
+from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.membership import decode_membership
 from raftmq.node.interfaces import Channel, GroupMessage
@@ -111,6 +111,12 @@ class Replication:
         """Reset the channel state, because this node has become leader."""
         self._bulk_until.clear()
 
+    def end_term(self) -> None:
+        """Drop the followers' read buffers, because this node does not lead."""
+        for reader in self._read_back.readers:
+            if reader is not None:
+                self._read_back.forget(reader)
+
     def forget(self, member: ReplicaId) -> None:
         """Reset the channel for `member`. Nothing in flight to it is relied on any more, so nothing can be
         overtaken."""
@@ -118,13 +124,37 @@ class Replication:
 
     def fill(self, group: GroupId, outbox: RoundOutput) -> None:
         """Send all entries that the core wants sent and that are in memory, and request reads for the rest."""
-        node = self._node
-        prepared: Prepared = {}
-        for target in node.append_targets():
-            while (order := node.next_append(target)) is not None and self._send(group, order, prepared, outbox):
-                pass
+        if not self._send_to_all(group, outbox):
+            node = self._node
+            prepared: Prepared = {}
+            for target in node.append_targets():
+                while (order := node.next_append(target)) is not None and self._send(group, order, prepared, outbox):
+                    pass
         if self._read_back:
             self._drop_spent()
+
+    def _send_to_all(self, group: GroupId, outbox: RoundOutput) -> bool:
+        """Send the same new entries to all followers if all of them keep up, and return whether that was the case.
+
+        This is a short cut: ``_send`` would produce exactly the same messages, one follower at a time. It applies only
+        if each follower needs one message from the entry cache, and its link and its disk can take that message.
+        """
+        order = self._node.common_append()
+        if order is None or self._bulk_until:
+            return False
+        cached = self._tail.range(order.first, order.last, order.max_bytes)
+        if not cached or cached[-1].index != order.last:
+            return False
+        links, channel = outbox.links, Channel.RAFT
+        for member in self._node.followers():
+            if not (links.takes(group, member.node, channel) and self._takes_records(member.node)):
+                return False
+        entries, size = _for_core(cached)
+        for message in self._node.sent_to_all(order, entries, size):
+            node = message.target.node
+            links.fill(node, channel, size)
+            outbox.send(node, GroupMessage(group, message), channel)
+        return True
 
     def _send(self, group: GroupId, order: AppendOrder, prepared: Prepared, outbox: RoundOutput) -> bool:
         """Send the AppendEntries message that `order` requests if that is possible now, and return whether another one
@@ -201,14 +231,9 @@ class Replication:
 
     def _drop_spent(self) -> None:
         """Drop the read buffers that their followers no longer need."""
-        leads = self._node.role is Role.LEADER
         for reader in self._read_back.readers:
-            if reader is None:
-                continue
-            if leads:
+            if reader is not None:
                 self._read_back.spent(reader, self._node.match_index(reader))
-            else:
-                self._read_back.forget(reader)
 
 
 def _for_core(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:

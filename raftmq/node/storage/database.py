@@ -252,6 +252,7 @@ class Database:
 
     def batch(self) -> Batch:
         """Return a new write batch. Raises StorageStalled while RocksDB is throttling writes."""
+        self.check()
         if wait_s := self._pace.wait_s():
             raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
         return Batch(self._handles)

@@ -459,13 +459,13 @@ class MemoryStore:
         self._check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):
-            self._disk.mark = replace(mark, term=self._term, groups=self._groups)
+            self._disk.mark = mark._replace(term=self._term, groups=self._groups)
         self.settle()
         if self._fail_sync_next:
             self._fail("a sync failed")
         disk = self._disk
         disk.synced = len(disk.journal)
-        self._pending = replace(disk.mark, sequence=disk.sequence)
+        self._pending = disk.mark._replace(sequence=disk.sequence)
         while disk.synced > _KEPT_SYNCED:
             disk.base.apply(disk.journal.pop(0))
             disk.synced -= 1
@@ -473,7 +473,7 @@ class MemoryStore:
     def settle(self) -> None:
         self._check()
         if self._pending is not None:
-            self._disk.mark = replace(self._pending, term=self._term, groups=self._groups)
+            self._disk.mark = self._pending._replace(term=self._term, groups=self._groups)
             self._pending = None
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:

@@ -93,31 +93,30 @@ class RocksStore(StoredLogs):
     # -- writes: from one thread at a time -------------------------------------------------------------------------
 
     def write(self, ops: Sequence[WriteOp]) -> None:
-        self._database.check()
         builder = BatchBuilder(self._database.batch(), self._tails, self._generations)
-        for op in ops:
-            builder.add(op)
-        self._database.write(builder.finish())
+        self._database.write(builder.build(ops))
         self._tails.update(builder.tails)
         for group, generation in builder.generations.items():
             if generation is None:
                 self._generations.pop(group, None)
             else:
                 self._generations[group] = generation
-        self._term = max(self._term, builder.term)
-        self._groups = max(self._groups, builder.groups)
+        if builder.term > self._term:
+            self._term = builder.term
+        if builder.groups > self._groups:
+            self._groups = builder.groups
 
     def sync(self) -> None:
         """Make all writes durable. The sync checkpoint file is synced at most once per ``SETTLE_EVERY_S``, because
         syncing a second file would delay every acknowledgement. It is synced at once if its upper bounds on terms or
         groups were raised; see the README."""
-        sequence = self._database.sequence
-        if sequence == self._marker.mark.sequence:
+        sequence, mark = self._database.sequence, self._marker.mark
+        if sequence == mark.sequence:
             self.settle()
             return
-        if not self._marker.mark.covers(self._term, self._groups):
+        if not mark.covers(self._term, self._groups):
             # Ceilings first: a vote in this term, or in this group, may be sent as soon as the sync is done.
-            self._note(self._marker.mark.sequence)
+            self._note(mark.sequence)
             self.settle()
         elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:
             self.settle()

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import os
 import struct
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
 from raftmq.core.records.entry import crc32c
@@ -37,8 +37,7 @@ class MarkerLost(Exception):
     message says why."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class MarkerRecord:
+class MarkerRecord(NamedTuple):
     """One record (mark) in the sync checkpoint file, which says how much of the database was synced. The marks of one
     disk are ordered, and a later one compares as greater.
 
@@ -60,7 +59,7 @@ class MarkerRecord:
 
 
 def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
-    body = _SLOT.pack(_MAGIC, _FORMAT, store, mark.boot_count, mark.sequence, mark.term, mark.groups)
+    body = _SLOT.pack(_MAGIC, _FORMAT, store, *mark)
     return body + _CRC.pack(crc32c(body))
 
 

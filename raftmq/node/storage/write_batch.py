@@ -8,8 +8,8 @@ the rest of the batch keeps its order.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Term
@@ -44,19 +44,19 @@ from raftmq.node.storage.keys import (
 from raftmq.node.storage.row_codec import encode_offset, encode_replica
 
 
-@dataclass(slots=True)
 class LogChange:
     """The changes that a write batch makes to one log: an optional truncation followed by appends."""
 
     truncate: TruncateFrom | None = None
-    entries: list[LogEntry] = field(default_factory=list)
+
+    def __init__(self) -> None:
+        self.entries: list[LogEntry] = []
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        for entry in entries:
-            if self.entries:
-                last = self.entries[-1].index
-                assert entry.index == last + 1, f"entry {entry.index} cannot follow entry {last}"
-            self.entries.append(entry)
+        if self.entries and entries:
+            first, last = entries[0].index, self.entries[-1].index
+            assert first == last + 1, f"entry {first} cannot follow entry {last}"
+        self.entries += entries
 
     def cut(self, op: TruncateFrom) -> None:
         while self.entries and self.entries[-1].index >= op.index:
@@ -116,7 +116,7 @@ class Tails:
 
 
 class BatchBuilder:
-    """Builds one write batch. The caller of ``finish`` applies its results to the cached state only after the write
+    """Builds one write batch. The caller of ``build`` applies its results to the cached state only after the write
     succeeded."""
 
     def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
@@ -131,14 +131,27 @@ class BatchBuilder:
         """The upper bounds on terms and Raft groups for the sync checkpoint."""
         self._stored_tails = tails
         self._stored_generations = generations
-        self._logs: dict[Generation, LogChange] = {}
+        self._logs: defaultdict[Generation, LogChange] = defaultdict(LogChange)
 
-    def add(self, op: WriteOp) -> None:
+    def build(self, ops: Sequence[WriteOp]) -> Batch:
+        """Translate `ops`, and return the write batch."""
+        for op in ops:
+            if isinstance(op, PutEntries):
+                self._logs[op.generation].append(op.entries)
+            else:
+                self._add(op)
+        for generation, change in self._logs.items():
+            was_dropped = generation in self.tails
+            tail = Tail(None, -1) if was_dropped else self._stored_tails.get(generation)
+            if change.truncate is not None:
+                tail = self._truncate(change.truncate, tail)
+            self.tails[generation] = self._append(generation, change.entries, tail) if change.entries else tail
+        return self.batch
+
+    def _add(self, op: WriteOp) -> None:
         match op:
-            case PutEntries(generation, entries):
-                self._log(generation).append(entries)
             case TruncateFrom(generation):
-                self._log(generation).cut(op)
+                self._logs[generation].cut(op)
             case TrimBefore():
                 self._trim(op)
             case PutReplica(row):
@@ -162,19 +175,6 @@ class BatchBuilder:
                         put(Family.HELD, prefix + key, kept)
             case PutNode(name, value):
                 self.batch.put(Family.NODE, node_key(name), value)
-
-    def finish(self) -> Batch:
-        """Add the log changes collected so far to the write batch."""
-        for generation, change in self._logs.items():
-            dropped = generation in self.tails
-            tail = Tail(None, -1) if dropped else self._stored_tails.get(generation)
-            if change.truncate is not None:
-                tail = self._truncate(change.truncate, tail)
-            self.tails[generation] = self._append(generation, change.entries, tail)
-        return self.batch
-
-    def _log(self, generation: Generation) -> LogChange:
-        return self._logs.setdefault(generation, LogChange())
 
     def _drop(self, op: DropReplica) -> None:
         """Delete one copy (generation) of a replica's data. Its metadata is deleted too, unless a snapshot install has
@@ -224,13 +224,12 @@ class BatchBuilder:
         return Tail(op.index, bucket)
 
     def _append(self, generation: Generation, entries: Sequence[LogEntry], tail: Tail) -> Tail:
-        if not entries:
-            return tail
-        first = entries[0].index
-        assert tail.next_index in (None, first), f"entry {first} cannot follow entry {tail.next_index} - 1"
         put, bucket = self.batch.put, tail.bucket
+        index = entries[0].index if tail.next_index is None else tail.next_index
         for entry in entries:
-            key = pair_key(generation, entry.index)
+            assert entry.index == index, f"entry {entry.index} cannot follow entry {index - 1}"
+            key = pair_key(generation, index)
+            index = LogIndex(index + 1)
             put(Family.LOG, key, entry.row)
             if entry.kind is not EntryKind.DATA:
                 assert not entry.payload, f"entry {entry.index} is no data and has a payload"
@@ -241,5 +240,6 @@ class BatchBuilder:
             if (entry_bucket := entry.wall_ms // TIME_BUCKET_MS) > bucket:
                 bucket = entry_bucket
                 put(Family.TIMES, pair_key(generation, bucket), number_value(entry.base_offset))
-        self.term = max(self.term, entries[-1].term)
-        return Tail(LogIndex(entries[-1].index + 1), bucket)
+        if entry.term > self.term:
+            self.term = entry.term
+        return Tail(index, bucket)

@@ -34,7 +34,8 @@ class Pace:
     def taken(self, size: int) -> None:
         """Record that RocksDB accepted a batch of `size` bytes."""
         self._size = size
-        self._owe(size if self._owed else 0)
+        if self._owed:
+            self._owe(size)
 
     def refused(self, size: int) -> None:
         """Record that RocksDB rejected a batch of `size` bytes."""

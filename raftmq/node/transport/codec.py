@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError
@@ -98,9 +98,7 @@ def encode_frame(frame: Frame) -> list[Piece]:
     data: list[Piece] = []
     for item in frame.messages:
         if isinstance(item.message, AppendEntries):
-            append = peer_pb2.Frame()
-            _encode_message(item, append.messages.add())
-            data.append(Piece(append.SerializeToString(), Lane.DATA))
+            data.append(Piece(encode_message(item), Lane.DATA))
         else:
             _encode_message(item, control.messages.add())
     for notice in frame.notices:
@@ -114,6 +112,13 @@ def encode_frame(frame: Frame) -> list[Piece]:
     if control.messages or control.notices:
         pieces.append(Piece(control.SerializeToString(), Lane.CONTROL))
     return pieces + data
+
+
+def encode_message(item: GroupMessage) -> bytes:
+    """Encode a frame that holds only the Raft message `item`."""
+    frame = peer_pb2.Frame()
+    _encode_message(item, frame.messages.add())
+    return frame.SerializeToString()
 
 
 def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> None:
@@ -153,14 +158,24 @@ def _encode_terms(terms: dict[GroupId, Term], to: peer_pb2.LedSet) -> None:
 
 def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
     """Encode a message in place. A separately built message would be copied into its frame with all its entries."""
-    message, source, target = item.message, to.source, to.target
+    message = item.message
+    head, name, fill = _head(type(message), message.source, message.target)
+    to.CopyFrom(head)
     to.group, to.term = item.group, message.term
-    source.node, source.store = message.source
-    target.node, target.store = message.target
-    name, fill = _ENCODERS[type(message)]
-    body = getattr(to, name)
-    body.SetInParent()  # a body of zeros is still a body
-    fill(message, body)
+    fill(message, getattr(to, name))
+
+
+@lru_cache(maxsize=1_024)
+def _head(
+    kind: type[Message], source: ReplicaId, target: ReplicaId
+) -> tuple[peer_pb2.RaftMessage, str, Callable[[Any, Any], None]]:
+    """Return a message of type `kind` with its addresses and an empty body, the name of the body, and its encoder."""
+    head = peer_pb2.RaftMessage()
+    head.source.node, head.source.store = source
+    head.target.node, head.target.store = target
+    name, fill = _ENCODERS[kind]
+    getattr(head, name).SetInParent()  # a body of zeros is still a body
+    return head, name, fill
 
 
 def _fill_request_vote(message: RequestVote, to: peer_pb2.RequestVote) -> None:
@@ -266,8 +281,14 @@ def _sound(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -
 
 def _number(value: int, what: str, limit: int = NUMBER_MAX) -> int:
     if value > limit:
-        raise MalformedFrame(f"{what} {value} exceeds the maximum of {limit}")
+        raise _too_large((what, value, limit))
     return value
+
+
+def _too_large(*numbers: tuple[str, int, int]) -> MalformedFrame:
+    """Return the error for the first of `numbers`, each a name, a value and a limit, that exceeds its limit."""
+    what, value, limit = next(number for number in numbers if number[1] > number[2])
+    return MalformedFrame(f"{what} {value} exceeds the maximum of {limit}")
 
 
 def _index(value: int) -> LogIndex:
@@ -347,7 +368,8 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
     )
 
 
-def _decode_message(wire: peer_pb2.RaftMessage, source: ReplicaId, target: ReplicaId) -> GroupMessage:
+def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMessage:
+    """Decode a ``RaftMessage``. Frequent messages are typed ``Any``, so that their numbers need no casts."""
     sender, receiver = wire.source, wire.target
     if (sender.node, sender.store) != source:
         raise MalformedFrame(
@@ -358,8 +380,10 @@ def _decode_message(wire: peer_pb2.RaftMessage, source: ReplicaId, target: Repli
     name = wire.WhichOneof("body")
     if name is None:
         raise MalformedFrame("the Raft message has a missing or unknown body")
-    address = source, target, Term(_number(wire.term, "term", TERM_MAX))
-    return GroupMessage(GroupId(_number(wire.group, "group")), _DECODERS[name](address, getattr(wire, name)))
+    group, term = wire.group, wire.term
+    if group > NUMBER_MAX or term > TERM_MAX:
+        raise _too_large(("group", group, NUMBER_MAX), ("term", term, TERM_MAX))
+    return GroupMessage(group, _DECODERS[name]((source, target, term), getattr(wire, name)))
 
 
 _Address = tuple[ReplicaId, ReplicaId, Term]
@@ -373,33 +397,31 @@ def _decode_vote_reply(address: _Address, wire: peer_pb2.VoteReply) -> Message:
     return VoteReply(*address, wire.granted, wire.pre_vote)
 
 
-def _decode_append_entries(address: _Address, wire: peer_pb2.AppendEntries) -> Message:
-    index, term, commit = LogIndex(wire.prev_index), _term(wire.prev_term), LogIndex(wire.commit_index)
-    entries = tuple(map(_decode_entry, wire.entries))
-    _number(max(index + len(entries), commit, wire.admission), "index or admission")
-    message = AppendEntries(*address, index, term, entries, commit, wire.admission)
-    for entry in entries:
-        if entry.index != index + 1 or not term <= entry.term <= message.term:
+def _decode_append_entries(address: _Address, wire: Any) -> Message:
+    source, target, leader_term = address
+    index, term = prev_index, prev_term = wire.prev_index, wire.prev_term
+    entries = []
+    for item in wire.entries:
+        sealed = decode_entry(item.header, item.payload)
+        if sealed.index != index + 1 or not term <= sealed.term <= leader_term:
             raise MalformedFrame(
-                f"entry ({entry.index}, term {entry.term}) cannot follow ({index}, term {term}) in an append of "
-                f"term {message.term}"
+                f"entry ({sealed.index}, term {sealed.term}) cannot follow ({index}, term {term}) in an append of "
+                f"term {leader_term}"
             )
-        index, term = entry.index, entry.term
-    return message
+        index, term, kind = sealed.index, sealed.term, sealed.kind
+        membership = decode_membership(sealed.inline) if kind is EntryKind.MEMBERSHIP else None
+        entries.append(Entry(index, term, kind, sealed, sealed.size, membership))
+    commit, admission = wire.commit_index, wire.admission
+    if (largest := max(index, commit, admission)) > NUMBER_MAX or prev_term > TERM_MAX:
+        raise _too_large(("term", prev_term, TERM_MAX), ("index or admission", largest, NUMBER_MAX))
+    return AppendEntries(source, target, leader_term, prev_index, prev_term, tuple(entries), commit, admission)
 
 
-def _decode_entry(wire: peer_pb2.WireEntry) -> Entry:
-    sealed = decode_entry(wire.header, wire.payload)
-    membership = decode_membership(sealed.inline) if sealed.kind is EntryKind.MEMBERSHIP else None
-    return Entry(sealed.index, sealed.term, sealed.kind, sealed, sealed.size, membership)
-
-
-def _decode_append_reply(address: _Address, wire: peer_pb2.AppendReply) -> Message:
-    match, prev, commit = LogIndex(wire.match_index), LogIndex(wire.prev_index), LogIndex(wire.commit_index)
-    _number(max(match, prev, commit, wire.admission), "index or admission")
-    return AppendReply(
-        *address, match, wire.rejected, prev, _term(wire.hint_term), wire.suspect, commit, wire.admission
-    )
+def _decode_append_reply(address: _Address, wire: Any) -> Message:
+    match, prev, commit, admission = wire.match_index, wire.prev_index, wire.commit_index, wire.admission
+    if (largest := max(match, prev, commit, admission)) > NUMBER_MAX or wire.hint_term > TERM_MAX:
+        raise _too_large(("index or admission", largest, NUMBER_MAX), ("term", wire.hint_term, TERM_MAX))
+    return AppendReply(*address, match, wire.rejected, prev, wire.hint_term, wire.suspect, commit, admission)
 
 
 def _decode_group_heartbeat(address: _Address, wire: peer_pb2.Heartbeat) -> Message:

@@ -25,7 +25,7 @@ from raftmq.common.tls.node import PLAIN_TEXT, Security
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Channel, Frame, PeerInfo
 from raftmq.node.transport.calls import BULK_PINGS, PINGS, SEND, why_not
-from raftmq.node.transport.codec import encode_frame
+from raftmq.node.transport.codec import Piece, encode_frame, encode_message
 from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.node.transport.wire import headers
@@ -187,16 +187,23 @@ class PeerLink:
         call = self._call
         if call is None or self._cut:
             self._stats.dropped_frames += 1
-            return
-        pieces = encode_frame(frame)
-        for piece in pieces:
-            if len(piece.data) > MAX_MESSAGE_BYTES:
-                self._stats.dropped_frames += 1
-                _log.error("frame to a peer is too large", node=self.route.node, limit=MAX_MESSAGE_BYTES)
-                return
-        if len(pieces) == 1 and not self._outbox.bytes and call.has_room:
+        elif frame.is_one_message and not self._outbox.bytes and call.has_room:
+            # The queue would return the frame at once, as a message of its own.
+            message = encode_message(frame.messages[0])
+            if len(message) > MAX_MESSAGE_BYTES:
+                self._drop_too_large()
+            else:
+                self._stats.frames += 1
+                self._write(call, message)
+        else:
+            self._queue(call, encode_frame(frame))
+
+    def _queue(self, call: _StreamCall, pieces: list[Piece]) -> None:
+        if any(len(piece.data) > MAX_MESSAGE_BYTES for piece in pieces):
+            self._drop_too_large()
+        elif len(pieces) == 1 and not self._outbox.bytes and call.has_room:
             self._stats.frames += 1
-            self._pump(pieces[0].data)  # the queue would return it at once, as a message of its own
+            self._write(call, pieces[0].data)
         elif self._outbox.offer(pieces):
             self._stats.frames += 1
             self._pump()
@@ -204,6 +211,10 @@ class PeerLink:
             self._stats.dropped_frames += 1
             self._stats.overflows += 1
             self._cut_off("its queue is full")
+
+    def _drop_too_large(self) -> None:
+        self._stats.dropped_frames += 1
+        _log.error("frame to a peer is too large", node=self.route.node, limit=MAX_MESSAGE_BYTES)
 
     def has_room(self, more: int) -> bool:
         """Return whether this stream's queue has capacity for entries. See ``interfaces.Transport.has_room``."""
@@ -300,25 +311,22 @@ class PeerLink:
             self._outbox.clear()
         _log.info("stream to a peer is down", **self._name, reason=self._cut or reason)
 
-    def _pump(self, first: bytes | None = None) -> None:
-        """Send `first`, if given, and then what is queued. Send one message at a time, so that a new heartbeat
-        overtakes everything that is still queued."""
+    def _pump(self) -> None:
+        """Send what is queued, one message at a time, so that a new heartbeat overtakes everything that still waits."""
         call, outbox = self._call, self._outbox
-        if call is None:
-            return
+        while call is not None and outbox.bytes and call.has_room and (message := outbox.take()) is not None:
+            self._write(call, message)
+
+    def _write(self, call: _StreamCall, message: bytes) -> None:
         try:
-            if first is not None:
-                self._write(call, first)
-            while outbox.bytes and call.has_room and (message := outbox.take()) is not None:
-                self._write(call, message)
+            call.send(message)
         except Exception as error:  # noqa: BLE001  a bug that costs a stream must not stop the node that sends
             _log.error("stream to a peer failed", **self._name, exc_info=error)
             self._cut_off("a bug")
-
-    def _write(self, call: _StreamCall, message: bytes) -> None:
-        call.send(message)
-        self._stats.messages += 1
-        self._stats.bytes += len(message)
+        else:
+            stats = self._stats
+            stats.messages += 1
+            stats.bytes += len(message)
 
     def _cut_off(self, reason: str) -> None:
         assert self._call is not None

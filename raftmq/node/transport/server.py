@@ -72,7 +72,9 @@ class _Stream(InboundCall):
         super().__init__(connection, number, SEND, server.counts)
         self.peer: PeerInfo | None = None
         """The sender, once its hello is accepted."""
-        self.channel = Channel.RAFT
+        self.source = ReplicaId(NodeId(0), StoreId(0))
+        self.is_newest = False
+        """Whether the stream is accepted, and no later stream from its node on its channel has taken over."""
         self.has_faulted = False
         self.wants_acks = KEEPALIVE_METADATA in connection.request_headers
         self._server = server
@@ -201,8 +203,9 @@ class PeerServer:
         if peer.boot > self._boots.get(replica, 0):
             self._boots[replica] = peer.boot
             for each in Channel:  # drop all streams of the previous boot
-                self._streams.pop((peer.node, each), None)
-        stream.peer, stream.channel = peer, channel
+                self._supersede(peer.node, each)
+        self._supersede(peer.node, channel)
+        stream.peer, stream.source, stream.is_newest = peer, replica, True
         self._streams[peer.node, channel] = stream
         self.stats.streams += 1
         _log.info("stream from a peer accepted", node=peer.node, boot=peer.boot, channel=channel.name)
@@ -214,6 +217,10 @@ class PeerServer:
         if stream.wants_acks:
             metadata[KEEPALIVE_METADATA] = "1"
         stream.begin(headers.pack(metadata.items()))
+
+    def _supersede(self, node: NodeId, channel: Channel) -> None:
+        if (older := self._streams.pop((node, channel), None)) is not None:
+            older.is_newest = False
 
     def _read_hello(self, first: bytes, connection: InboundConnection) -> tuple[PeerInfo, Channel]:
         message = parse_frame(first)
@@ -260,7 +267,7 @@ class PeerServer:
         return PreconditionFailed(reason, field="hello")
 
     def deliver(self, stream: _Stream, peer: PeerInfo, data: bytes) -> None:
-        if self._streams.get((peer.node, stream.channel)) is not stream:
+        if not stream.is_newest:
             self.stats.stale_messages += 1
             self.counts.add(SEND, "ABORTED")
             stream.end(headers.trailers(WireStatus("ABORTED", "a newer stream of this node has taken over", ())))
@@ -271,7 +278,7 @@ class PeerServer:
         self.stats.messages += 1
         self.stats.bytes += len(data)
         try:
-            decoded = decode_frame(parse_frame(data), ReplicaId(peer.node, peer.store), self._me)
+            decoded = decode_frame(parse_frame(data), stream.source, self._me)
         except MalformedFrame as error:
             decoded = Decoded(Frame(), (str(error),))
         if decoded.faults:

@@ -187,7 +187,7 @@ class Host:
     def _check_kept_state(self) -> None:
         """Check that a core without a Ready has no unreported change, and that its match indexes are current."""
         core = self.node._core
-        assert not any(vars(core.outbox).values()), "the outbox is not empty"
+        assert not any([core.appended, *vars(core.outbox).values()]), "the outbox is not empty"
         assert core.hard_state == self.written.hard_state
         if isinstance(core.role, Leader):
             assert not core.role.read_round_due

@@ -7,14 +7,16 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.progress import Progress, ProgressState
+from raftmq.core.raft.progress import Progress, ProgressState, RetryTimes
 
 CONFIG = RaftConfig(1000, 100, max_inflight_messages=3, max_inflight_bytes=30)
 LAST, COMMIT = LogIndex(20), LogIndex(10)
 
 
 def probing(next_index: int = 11) -> Progress:
-    return Progress(CONFIG, LogIndex(next_index), Tick(0))
+    return Progress(
+        CONFIG, LogIndex(next_index), Tick(0), RetryTimes(CONFIG.election_timeout, CONFIG.heartbeat_interval)
+    )
 
 
 def replicating(match: int = 10) -> Progress:

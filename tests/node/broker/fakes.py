@@ -209,9 +209,8 @@ class FakeHost:
         return Ack(offset, batch.count, TERM, index, 1_700_000_000_000, (NodeId(1), NodeId(2)), False, 1, 2, 3)
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        if not self.begins:
+        if not self.begins or not isinstance(request.records, PlainRecords):
             return False
-        assert isinstance(request.records, PlainRecords)
         self.begun.append((request.records, done))
         return True
 

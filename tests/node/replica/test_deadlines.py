@@ -14,6 +14,7 @@ from tests.node.replica.world import Time
 class FakeReplica:
     id: int
     wanted: int | None
+    leadership: object = "leads"
 
     def deadline(self) -> int | None:
         return self.wanted

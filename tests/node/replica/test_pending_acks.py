@@ -16,7 +16,7 @@ def test_levels_are_kept_apart_and_taken_in_log_order() -> None:
     waits.add(wait_for(Acks.ALL, 5, answers))
     assert [wait.index for wait in waits.reached(Acks.QUORUM, LogIndex(6))] == [5, 6]
     assert len(waits) == 2
-    assert [waits.has_up_to(Acks.ALL, LogIndex(index)) for index in (4, 5)] == [False, True]
+    assert waits.reached(Acks.ALL, LogIndex(4)) == []
 
 
 def test_an_expired_wait_says_unknown_before_the_commit_and_applied_after_it() -> None:

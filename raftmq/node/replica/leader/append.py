@@ -7,6 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import cached_property
 from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import NamedTuple
@@ -22,7 +23,7 @@ from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.settings import NO_LIMIT, DepthLimit
+from raftmq.settings import NO_LIMIT, DepthLimit, Overflow
 
 PERSISTED_NOTES = 4096
 
@@ -109,16 +110,19 @@ class PendingAck:
         )
 
 
+Waiting = list[tuple[LogIndex, int, PendingAck]]
+"""A heap of the requests at one acks level, ordered by log index and then by arrival."""
+
+
 class PendingAcks:
     """The pending acknowledgements of one partition, kept by its leader."""
 
     def __init__(self) -> None:
         self._order = count()
-        self._heaps: dict[Acks, list[tuple[LogIndex, int, PendingAck]]] = {
-            Acks.LEADER: [],
-            Acks.QUORUM: [],
-            Acks.ALL: [],
-        }
+        self.for_leader: Waiting = []
+        self.for_quorum: Waiting = []
+        self.for_all: Waiting = []
+        self._heaps = {Acks.LEADER: self.for_leader, Acks.QUORUM: self.for_quorum, Acks.ALL: self.for_all}
         self.size = 0
         """The number of requests in the heaps. It includes expired ones until their entry is reached."""
         self._deadlines: list[tuple[Tick, int, PendingAck]] = []
@@ -128,11 +132,6 @@ class PendingAcks:
 
     def __len__(self) -> int:
         return self.size
-
-    def has_up_to(self, acks: Acks, index: LogIndex) -> bool:
-        """Return whether any request at level `acks` is waiting for an entry up to `index`."""
-        heap = self._heaps[acks]
-        return heap[0][0] <= index if heap else False
 
     def add(self, pending: PendingAck) -> None:
         number = next(self._order)
@@ -198,7 +197,7 @@ Done = Callable[[Ack | RaftmqError], None]
 result."""
 
 
-@frozen
+@dataclass(frozen=True)
 class TopicLimits:
     """The limits that the settings of a topic and its queue groups place on each append."""
 
@@ -209,6 +208,17 @@ class TopicLimits:
     """The depth limit of the partition."""
     queue_groups: Sequence[QueueGroupRecord] = ()
     """The queue groups that apply backpressure to producers."""
+
+    @cached_property
+    def is_bounded(self) -> bool:
+        """Whether a depth limit of the partition or of a queue group applies."""
+        return bool(self.depth or self.queue_groups)
+
+    @cached_property
+    def may_block(self) -> bool:
+        """Whether an append waits for space if the partition is full."""
+        depths = (self.depth, *(group.settings.depth for group in self.queue_groups))
+        return any(depth and depth.overflow is Overflow.BLOCK for depth in depths)
 
 
 @frozen
@@ -314,6 +324,10 @@ class InSyncSet:
             )
         ]
 
+    def all_keep_up(self, now: Tick) -> bool:
+        """Return whether every voter holds enough of the log to be in sync."""
+        return min(self._followers.matches().values()) >= self.floor(now)
+
     def leader_lags(self, now: Tick) -> bool:
         """Return whether the leader's own disk is too far behind to count as in sync, although it has had time to catch
         up. Such a leader still commits with the disks of others and keeps leading, but what it appends stays in memory,
@@ -322,9 +336,12 @@ class InSyncSet:
 
     def held_by_all(self, now: Tick) -> LogIndex:
         """Return the highest index that is durable on every replica that acks ALL must wait for."""
-        floor, followers = self.floor(now), self._followers
+        followers = self._followers
         matches = followers.matches()
         held = matches.get(self._me)
+        if held is not None and min(matches.values()) == held:
+            return held
+        floor = self.floor(now)
         for voter, match in matches.items():
             if (held is not None and match >= held) or followers.is_dead(voter):
                 continue

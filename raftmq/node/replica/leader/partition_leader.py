@@ -155,6 +155,7 @@ def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: 
     return places
 
 
+_REPLICATED = Acks.ALL, Acks.QUORUM
 OVERLOAD_RETRY_MS = 50
 TRIM_BYTES_MAX = 256  # an upper bound on the size of a trim entry
 ADMISSION_TICKS = 16
@@ -192,6 +193,7 @@ class PartitionLeader:
         self._machine = machine
         self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
         self._last_seen, self._applied_seen = replica.node.last_index, LogIndex(0)
+        self._persisted_seen = LogIndex(0)
         self._gate = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
         self._admitted: tuple[Tick, Acks, int] | None = None
@@ -242,10 +244,11 @@ class PartitionLeader:
         """Append a batch. A duplicate is already in the log, so the expected offset and depth limits do not apply."""
         request = append.request
         self._admit(request.acks, request.limits.min_in_sync, now)
-        if (batch.producer_id or batch.transaction) and request.acks not in (Acks.ALL, Acks.QUORUM):
+        if (batch.producer_id or batch.transaction) and request.acks not in _REPLICATED:
             raise InvalidArgument("an idempotent producer needs acks QUORUM or ALL", field="acks")
         assert self._overlay is not None
-        self.flush(now, wall_ms)  # records that came before this batch go before it
+        if self.accumulator.deadline is not None:
+            self.flush(now, wall_ms)  # records that came before this batch go before it
         stamp = self.group.stamp(now, wall_ms)
         if batch.record_ids:
             self._append_named(append, batch, now, stamp, room)
@@ -352,7 +355,7 @@ class PartitionLeader:
             raise NotLeader("this node does not lead the partition")
         if not self.group.can_serve():
             raise NoLeader("the new leader has not committed its first entry yet: try again")
-        if acks in (Acks.ALL, Acks.QUORUM):
+        if acks in _REPLICATED and not self._has_all_in_sync(min_in_sync, now):
             members = self.in_sync.members(now)
             if len(members) < min_in_sync:
                 lacking = sorted({voter.node for voter in self.group.voters()} - set(nodes_of(members)))
@@ -361,6 +364,14 @@ class PartitionLeader:
                     f"but min_in_sync_replicas requires {min_in_sync}",
                     metadata={"in_sync": str(len(members)), "min_in_sync_replicas": str(min_in_sync)},
                 )
+
+    def _has_all_in_sync(self, at_least: int, now: Tick) -> bool:
+        """Return whether all voters are in sync, and there are `at_least` that many.
+
+        The announced set is updated as soon as a node dies, restarts or runs out of disk space, so only the lag needs
+        to be checked here.
+        """
+        return self.all_in_sync and len(self.announced or ()) >= at_least and self.in_sync.all_keep_up(now)
 
     def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
         """Return whether `batch` is a retry of a batch that was already appended."""
@@ -536,23 +547,27 @@ class PartitionLeader:
         if last > self._last_seen:
             self._last_seen = last
             self.in_sync.grew(now, last)
-        self.in_sync.committed(now, node.commit_index)
         if applied > self._applied_seen:
             self._applied(applied, now)
         if not pending_acks.size:
             return
         persisted = node.persisted_index
-        pending_acks.persisted(persisted, now)
-        if pending_acks.has_up_to(Acks.LEADER, persisted):
+        if persisted > self._persisted_seen:
+            self._persisted_seen = persisted
+            pending_acks.persisted(persisted, now)
+        if pending_acks.for_leader:
             self._end(Acks.LEADER, persisted, now)
-        if pending_acks.has_up_to(Acks.QUORUM, applied):
+        if pending_acks.for_quorum:
             self._end(Acks.QUORUM, applied, now)
-        if pending_acks.has_up_to(Acks.ALL, applied):
-            self._end(Acks.ALL, min(applied, self.in_sync.held_by_all(now)), now)
+        if pending_acks.for_all and (first := pending_acks.for_all[0][0]) <= applied:
+            held = self.in_sync.held_by_all(now)
+            if first <= held:
+                self._end(Acks.ALL, min(applied, held), now)
 
     def _applied(self, index: LogIndex, now: Tick) -> None:
         """Handle newly applied entries up to `index`."""
         self._applied_seen = index
+        self.in_sync.committed(now, self.group.node.commit_index)
         if self._overlay is not None:
             self._overlay.applied(index)
         if self._shared_in_flight and index >= self._shared_index:

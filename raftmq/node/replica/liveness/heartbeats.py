@@ -408,8 +408,15 @@ class ReplicaTimers:
         heartbeats.on_less_contact(self.wake)
 
     def reschedule(self, replica: Replica) -> None:
-        """Update the timer of a replica whose deadline may have changed."""
-        wanted, group_id = replica.deadline(), replica.id
+        """Update the timer of a replica whose deadline may have changed.
+
+        While a follower keeps its leader, its deadline only moves later. Its timer then stays as it is, and is set
+        again when it fires early. The caller must call ``forget`` when the leader changes.
+        """
+        group_id = replica.id
+        if replica.leadership is None and group_id in self._scheduled and replica.node.leader is not None:
+            return
+        wanted = replica.deadline()
         if wanted != self._scheduled.get(group_id):
             if wanted is None:
                 del self._scheduled[group_id]
@@ -418,7 +425,7 @@ class ReplicaTimers:
                 heappush(self._heap, (wanted, group_id))
 
     def forget(self, group_id: GroupId) -> None:
-        """Cancel the timer of a removed group."""
+        """Cancel the timer of a group."""
         self._scheduled.pop(group_id, None)
 
     def nearest(self, otherwise: Tick) -> Tick:

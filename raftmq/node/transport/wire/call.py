@@ -34,6 +34,7 @@ alive, even if it is slow and a ping is stuck behind the data."""
 
 _PREFIX = struct.Struct(">BI")
 """The prefix of a message: its compression flag and its length."""
+_PREFIX_BYTES = _PREFIX.size
 _LONE_MESSAGE = struct.Struct(">IBIBI")
 """A frame header followed by the prefix of the frame's only message."""
 
@@ -93,7 +94,7 @@ class Call:
 
     def send(self, message: bytes) -> None:
         """Send or queue a message. This never blocks and runs no callbacks."""
-        connection, size = self.connection, len(message) + _PREFIX.size
+        connection, size = self.connection, len(message) + _PREFIX_BYTES
         if not self.is_open:
             return
         if self._unsent or size > self._room():
@@ -185,22 +186,21 @@ class Call:
             self._give_credit()
 
     def _read(self, data: memoryview) -> None:
-        at, end = 0, len(data)
-        while at < end and self.is_open:
-            if end - at < _PREFIX.size:
-                self._unfinished.keep(data[at:], _PREFIX.size)
+        while data and self.is_open:
+            if len(data) < _PREFIX_BYTES:
+                self._unfinished.keep(data, _PREFIX_BYTES)
                 return
-            is_compressed, size = _PREFIX.unpack_from(data, at)
+            is_compressed, size = _PREFIX.unpack_from(data)
             if is_compressed or size > MAX_MESSAGE_BYTES:
                 too_large = MessageTooLarge(f"a message has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}")
                 self.on_error(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
                 return
-            body, after = at + _PREFIX.size, at + _PREFIX.size + size
-            if after > end:
-                self._unfinished.keep(data[at:], after - at)
+            end = _PREFIX_BYTES + size
+            if end > len(data):
+                self._unfinished.keep(data, end)
                 return
-            self.on_message(bytes(data[body:after]))
-            at = after
+            self.on_message(data[_PREFIX_BYTES:end].tobytes())
+            data = data[end:]
 
     def _give_credit(self) -> None:
         if self._owed >= CREDIT_BYTES and self.is_open and not self._is_held:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEAD = struct.Struct(">IBI")
 """A frame header: the length and type packed into one number, the flags, and the stream id."""
+HEAD_BYTES = HEAD.size
 DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8
 END_STREAM, END_HEADERS, PADDED = 1, 4, 8
 NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL = 0, 1, 7, 8
@@ -277,31 +278,32 @@ class Connection(asyncio.Protocol):
             if (whole := self._unfinished.add(bytes(data))) is None:
                 return
             data = whole
-        view, end = memoryview(data), len(data)
-        at = self._continue_data(view) if self._data_left else 0
-        while at < end and not self.reason:
-            if end - at < HEAD.size:
-                self._unfinished.keep(view[at:], HEAD.size)
+        view = memoryview(data)
+        if self._data_left:
+            view = view[self._continue_data(view) :]
+        while view and not self.reason:
+            if len(view) < HEAD_BYTES:
+                self._unfinished.keep(view, HEAD_BYTES)
                 return
-            length_and_kind, flags, call = HEAD.unpack_from(data, at)
-            length, kind = length_and_kind >> 8, length_and_kind & 0xFF
+            length_and_kind, flags, call = HEAD.unpack_from(view)
+            length, kind = divmod(length_and_kind, 256)
             if length > FRAME_BYTES_MAX or not (self._has_settings or kind == _Settings.type):
                 raise Violation(f"a frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
-            body, after = at + HEAD.size, at + HEAD.size + length
-            if after > end:
+            end = HEAD_BYTES + length
+            if end > len(view):
                 if kind == DATA and self._headers is None and not flags & PADDED:
                     self._data_left, self._data_frame = length, (call & NUMBER_MAX, flags)
-                    self._continue_data(view[body:])
+                    self._continue_data(view[HEAD_BYTES:])
                 else:
-                    self._unfinished.keep(view[at:], after - at)
+                    self._unfinished.keep(view, end)
                 return
             if kind == DATA and self._headers is None:
-                self._on_data(call & NUMBER_MAX, flags, view[body:after])
+                self._on_data(call & NUMBER_MAX, flags, view[HEAD_BYTES:end])
             else:
-                frame, _ = frames.Frame.parse_frame_header(view[at:body])
-                frame.parse_body(view[body:after])
+                frame, _ = frames.Frame.parse_frame_header(view[:HEAD_BYTES])
+                frame.parse_body(view[HEAD_BYTES:end])
                 self._on_frame(frame)
-            at = after
+            view = view[end:]
 
     def _continue_data(self, data: memoryview) -> int:
         """Pass on the part of `data` that belongs to the current DATA frame, and return its length."""

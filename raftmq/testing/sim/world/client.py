@@ -8,11 +8,12 @@ from random import Random
 from typing import Any, NamedTuple
 
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
 from raftmq.client.retry import RetryPolicy
 from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId
-from raftmq.errors import RaftmqError, Unavailable
+from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
@@ -81,6 +82,32 @@ class SimChannel(NodeChannel):
             return await target.serve_client(method.name, data, timeout_ms)
 
         return method.read(await self._exchange(serve, timeout_ms))
+
+    async def produce(self, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+        """Send a request like ``NodeChannel.produce``. It travels as a call, so it may overtake an earlier one."""
+        return await self.call(self.broker.Produce, request, timeout_ms=timeout_ms)
+
+    def submit(self, request: Any, timeout_ms: int, done: Done) -> Abandon:
+        """Send a request like ``NodeChannel.submit``."""
+        results = [done]
+
+        def end(result: Any) -> None:
+            if results:
+                results.pop()(result)
+
+        async def send() -> None:
+            try:
+                end(await self.produce(request, timeout_ms=timeout_ms))
+            except RaftmqError as error:
+                end(error)
+
+        def abandon() -> None:
+            task.cancel()
+            end(Unavailable("the request was cancelled", outcome=Outcome.UNKNOWN))
+
+        request.timeout.FromMilliseconds(timeout_ms)
+        task = self._process.loop.create_task(send())
+        return abandon
 
     async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
         """Yield a stream's responses like ``NodeChannel.read``.

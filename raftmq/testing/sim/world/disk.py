@@ -88,6 +88,7 @@ class SimDriver:
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
+        replicas.rearm = self._arm
         self.wake()
 
     def wake(self) -> None:
