@@ -57,7 +57,7 @@ class FakeCluster:
         self.transactions = FakeTransactions()
         self.ports: dict[int, int] = {}
         self.version, self.time_ms = 1, 0
-        self.streams = FakeStreams(self.note_call, self.next_fault)
+        self.streams = FakeStreams(self)
         self.calls: list[tuple[int, str]] = []
         self.next_producer_id = 1
         self.policies: dict[str, broker_pb2.CleanupPolicy.ValueType] = {}

@@ -14,6 +14,7 @@ from raftmq import errors
 from raftmq.client import Client, NewRecord
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client._produce.produce_stream import WINDOW, WINDOW_BYTES, ProduceStream
+from raftmq.client._produce.sender import LOAD_BYTES
 from raftmq.common import grpc_status
 from raftmq.core.records.batch import seal_batch
 from raftmq.core.records.protobuf_wire import encode_record
@@ -34,6 +35,10 @@ def request(value: bytes, topic: str = "t") -> broker_pb2.ProduceRequest:
     return broker_pb2.ProduceRequest(topic=topic, partition=0, batch=batch)
 
 
+def unary_calls(cluster: FakeCluster) -> int:
+    return cluster.count("Produce") - cluster.count("streamed")
+
+
 def never(_: grpc.aio.AioRpcError) -> RaftmqError:
     raise AssertionError("the call does not fail")
 
@@ -45,7 +50,7 @@ async def test_what_callers_hand_in_together_is_one_message(cluster: FakeCluster
         again = await asyncio.gather(*(producer.send(b"%d" % i) for i in range(64, 128)))
     assert [receipt.offset for receipt in [*receipts, *again]] == list(range(128))
     assert partition.values() == [b"%d" % i for i in range(128)]
-    assert (cluster.count("ProduceStream"), cluster.count("streamed"), cluster.count("Produce")) == (1, 2, 0)
+    assert (cluster.count("ProduceStream"), cluster.count("streamed"), unary_calls(cluster)) == (1, 2, 0)
 
 
 async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client(cluster: FakeCluster) -> None:
@@ -108,6 +113,58 @@ async def test_a_stream_follows_the_leader(cluster: FakeCluster, client: Client)
         await producer.send(b"c")
     assert partition.values() == [b"a", b"b", b"c"]
     assert cluster.count("streamed", 2) == 1
+
+
+@pytest.mark.parametrize(("idempotent", "calls", "streamed"), [(True, 1, 3), (False, 4, 0)])
+async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
+    cluster: FakeCluster, client: Client, idempotent: bool, calls: int, streamed: int
+) -> None:
+    (partition,) = cluster.create("t")
+    async with client.producer("t", idempotent=idempotent) as producer:
+        offsets = [(await producer.send(b"%d" % i)).offset for i in range(4)]
+    assert offsets == [0, 1, 2, 3]
+    assert partition.values() == [b"0", b"1", b"2", b"3"]
+    assert (unary_calls(cluster), cluster.count("streamed")) == (calls, streamed)
+
+
+@pytest.mark.parametrize("fault", [LOST, Fault(refuse=errors.NoLeader("an election is in progress"))])
+async def test_by_default_a_batch_that_fails_on_the_stream_is_retried_in_a_call(
+    cluster: FakeCluster, client: Client, fault: Fault
+) -> None:
+    (partition,) = cluster.create("t")
+    cluster.script("streamed", None, fault)
+    async with client.producer("t") as producer:
+        receipts = [await producer.send(b"%d" % i) for i in range(4)]
+    assert [(receipt.offset, receipt.batch.attempts) for receipt in receipts] == [(0, 1), (1, 1), (2, 2), (3, 1)]
+    assert partition.values() == [b"0", b"1", b"2", b"3"]
+    assert unary_calls(cluster) == 2
+
+
+async def test_a_small_batch_does_not_overtake_a_large_one(cluster: FakeCluster, client: Client) -> None:
+    (partition,) = cluster.create("t")
+    values = [b"first", b"opens the stream", b"x" * LOAD_BYTES, b"small"]
+    async with client.producer("t", max_batch_records=1) as producer:
+        for value in values[:2]:
+            await producer.send(value)
+        receipts = await asyncio.gather(*(producer.send_nowait(value) for value in values[2:]))
+    assert [receipt.batch.attempts for receipt in receipts] == [1, 1]
+    assert partition.values() == values
+
+
+async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: FakeCluster, client: Client) -> None:
+    cluster.create("t")
+    cluster.script("streamed", None, Fault(gate=asyncio.Event()))
+    producer = await client.producer("t").__aenter__()
+    for value in (b"first", b"opens the stream"):
+        await producer.send(value)
+    held = producer.send_nowait(b"held")
+    closing = asyncio.create_task(producer.close())
+    await cluster.called("streamed", 2)
+    closing.cancel()
+    await asyncio.wait({closing})
+    with pytest.raises(errors.Unavailable) as caught:
+        await held
+    assert caught.value.outcome is Outcome.UNKNOWN
 
 
 # -- one stream -------------------------------------------------------------------------------------------------------

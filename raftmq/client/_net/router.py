@@ -360,14 +360,18 @@ class Router:
         try:
             reply = await response
         except RaftmqError as error:
-            # A node that does not know the producer may lead another topic of the same name, or may no longer be the
-            # leader.
-            is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
-            if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
-                await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
+            await self.refresh_after(error, until)
             raise
         self.learn(topic, partition, reply.header)
         return reply
+
+    async def refresh_after(self, error: RaftmqError, until: float) -> None:
+        """Refresh the metadata if `error` suggests that it is stale. `until` is a deadline in event loop time."""
+        # A node that does not know the producer may lead another topic of the same name, or may no longer be the
+        # leader.
+        is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
+        if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
+            await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
 
     def learn(self, topic: str, partition: int, header: types_pb2.ResponseHeader) -> None:
         """Update the metadata from a partition's response. Raises PreconditionFailed if another cluster sent it."""

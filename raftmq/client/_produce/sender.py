@@ -524,6 +524,8 @@ class PartitionSender:
         except RaftmqError as error:
             self._note_failure(batch, timeout_ms, error)
             self._refused = True
+            if self._is_streaming:
+                self._launch(self._router.refresh_after(error, batch.deadline))
         except Exception as error:  # noqa: BLE001
             self._crashed(error)
         self._advance()

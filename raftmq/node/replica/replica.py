@@ -6,6 +6,8 @@ simulator runs exactly this code.
 
     step / propose / tick / persisted / read_done  ──>  advance(outbox)  ──>  Round (disk), frames (peers), reads
 
+A leader's commit needs no write and no message, so it is applied at once (``apply_committed``).
+
 A failure inside a group (a poison entry, a broken hash chain, unreadable rows) *halts* the replica: it reports the
 reason, and neither sends nor votes again. The node and its other replicas keep running. A failed write is not handled
 here, because it stops the whole node.
@@ -61,10 +63,10 @@ if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
     from raftmq.node.replica.snapshots.install import IncomingSnapshot
 
-ROWS_EVERY_MS = 50
-"""Minimum interval between writes of derived state along with entries. The state can be replayed from the entries, and
-most of its rows would be rewritten with each: those of producers, and those of messages that are leased and
-acknowledged a moment later."""
+ROWS_EVERY_MS, ROWS_EVERY_ENTRIES = 50, 16
+"""The minimum time and number of entries between writes of derived state along with entries. The state can be replayed
+from the entries, and most of its rows would be rewritten with each: those of producers, and those of messages that are
+leased and acknowledged a moment later. In a quiet group, the periodic flush writes the state."""
 
 
 class Replica:
@@ -112,6 +114,7 @@ class Replica:
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
         self._now = self._rows_due = Tick(0)
+        self._rows_due_index = 0
 
     # -- inputs ----------------------------------------------------------------------------------------------------
 
@@ -238,12 +241,11 @@ class Replica:
 
     @property
     def needs_round(self) -> bool:
-        """Whether the replica has pending work: output of the Raft core, a commit, an append, a trim (``_trim``) or
-        compaction step that waited for the disk, or damage.
+        """Whether the replica has pending work: output of the Raft core, an unapplied commit, an append, a trim
+        (``_trim``) or compaction step that waited for the disk, or damage.
 
-        If not, a completed sync has changed nothing else on a follower. On a leader a sync, like a follower's response,
-        has then affected only the waiting producers and the in-sync set: its possible effects in the core are a commit,
-        a message or a read, and each of those needs a round. Its deadlines have only moved later.
+        If not, an input has affected only the waiting producers and the in-sync set of a leader: its possible effects
+        in the core are a commit, a message or a read. Without a commit, the deadlines have only moved later.
         """
         return (
             self.halted is not None
@@ -345,8 +347,9 @@ class Replica:
         if sealed:
             self.tail.append(sealed)
             made.ops.append(PutEntries(self.generation, sealed))
-            if self._now >= self._rows_due:
+            if self._now >= self._rows_due and ready.persist_mark >= self._rows_due_index:
                 self._rows_due = Tick(self._now + ROWS_EVERY_MS)
+                self._rows_due_index = ready.persist_mark + ROWS_EVERY_ENTRIES
                 self._put_rows(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))

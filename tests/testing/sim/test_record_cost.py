@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
+from typing import Any
 
 import pytest
 
+from raftmq.node.replica.replication import Replication
 from raftmq.testing.sim.plan import Plan
+from raftmq.testing.sim.simulation import run_seed
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing
 
-STEPS_MAX = 28_000
+STEPS_MAX = 23_000
 """This is about 5 % above the present count. Lower it when the path gets shorter."""
 RECORDS = 9
 
@@ -48,5 +51,22 @@ def test_one_record_stays_within_its_budget_of_bytecode_steps() -> None:
     steps = total_steps(calls)
     print(describe(calls))
     print(f"{steps} steps in {len({call.module for call in calls})} modules")
+    assert sum(call.function == "ReplicaManager.round" for call in calls) == 3, "each node makes one round"
     assert steps <= STEPS_MAX
     assert steps > STEPS_MAX * 0.8, "the tracer misses calls, or the bound should be lowered"
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_sending_to_all_followers_at_once_changes_no_history(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    send_to_all, taken = Replication._send_to_all, set()
+
+    def observed(*arguments: Any) -> bool:
+        taken.add(was_taken := send_to_all(*arguments))
+        return was_taken
+
+    monkeypatch.setattr(Replication, "_send_to_all", observed)
+    with_short_cut = run_seed(seed)
+    monkeypatch.setattr(Replication, "_send_to_all", lambda *_: False)
+    assert taken == {True, False}
+    assert with_short_cut.passed, with_short_cut.story()
+    assert run_seed(seed).digest == with_short_cut.digest
