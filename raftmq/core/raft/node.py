@@ -5,7 +5,8 @@ The caller's contract, in order. After any call below that may have changed some
 
 1.  takes ``ready()`` if ``has_ready()`` (which hands the work over: it is not repeated);
 2.  sends ``send_now``; then, for every member of ``append_targets()``, takes ``next_append(member)`` until it is
-    None, fills each order with entries and calls ``sent``; these messages may leave at once too;
+    None, fills each order with entries and calls ``sent``; these messages may leave at once too (while all
+    members keep up, ``common_append`` and ``sent_to_all`` do the same in one step);
 3.  writes ``hard_state``, ``truncate_from`` and ``entries`` in ONE atomic batch, in that order, after the batches
     of every earlier Ready;
 4.  makes it durable, and only then sends ``send_after_persist`` and calls

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
@@ -386,20 +387,6 @@ class Extent:
     first_wall_ms: int
     last_wall_ms: int
 
-    def joined(self, after: Extent) -> Extent:
-        """Merge this extent with the one `after` it."""
-        assert after.first_index == self.last_index + 1, f"{after} does not follow {self}"
-        return Extent(
-            self.first_index,
-            after.last_index,
-            self.first_offset,
-            after.next_offset,
-            self.size + after.size,
-            self.record_bytes + after.record_bytes,
-            self.first_wall_ms,
-            after.last_wall_ms,
-        )
-
 
 class Extents:
     """Summaries (extents) of a log's applied entries that are still on disk. Applied entries are never truncated."""
@@ -484,19 +471,37 @@ class Extents:
     def _joined(self, larger: int) -> list[Extent]:
         """Return the merged extents. The size that follows an extent is doubled `larger` times, to allow more
         merges."""
-        first, *others = self._extents
-        newest, behind = self._extents[-1].last_wall_ms, self.size - first.size
-        size_max, span_max = self.size // _OF_ALL, (newest - first.first_wall_ms) // _OF_ALL
-        kept = [first]
-        for extent in others:
+        extents = self._extents
+        newest, behind = extents[-1].last_wall_ms, self.size
+        size_max, span_max = self.size // _OF_ALL, (newest - extents[0].first_wall_ms) // _OF_ALL
+        runs: list[list[Extent]] = []
+        size = began = 0
+        for extent in extents:
             behind -= extent.size
-            size, span = kept[-1].size + extent.size, extent.last_wall_ms - kept[-1].first_wall_ms
-            after = newest - extent.last_wall_ms
+            size += extent.size
+            span = extent.last_wall_ms - began
             if (
-                size <= min(size_max, (behind << larger) // _OF_THE_REST)
-                and span <= min(span_max, (after << larger) // _OF_THE_REST)
-            ):  # fmt: skip
-                kept[-1] = kept[-1].joined(extent)
+                runs
+                and size <= size_max
+                and size * _OF_THE_REST <= behind << larger
+                and span <= span_max
+                and span * _OF_THE_REST <= (newest - extent.last_wall_ms) << larger
+            ):
+                runs[-1].append(extent)
             else:
-                kept.append(extent)
-        return kept
+                runs.append([extent])
+                size, began = extent.size, extent.first_wall_ms
+        return [_merged(run) if len(run) > 1 else run[0] for run in runs]
+
+
+_size_of, _record_bytes_of = attrgetter("size"), attrgetter("record_bytes")
+
+
+def _merged(run: Sequence[Extent]) -> Extent:
+    """Return one extent that covers the consecutive extents of `run`."""
+    first, last = run[0], run[-1]
+    size, record_bytes = sum(map(_size_of, run)), sum(map(_record_bytes_of, run))
+    return Extent(
+        first.first_index, last.last_index, first.first_offset, last.next_offset, size, record_bytes,
+        first.first_wall_ms, last.last_wall_ms,
+    )  # fmt: skip

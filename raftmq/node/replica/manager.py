@@ -159,7 +159,6 @@ class ReplicaManager:
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
-        self._rounds = 0
         self._outbox = RoundOutput(1, self._links)
         """The next round, with the writes queued for it. They stay in order, because each row is derived from the one
         before."""
@@ -318,8 +317,8 @@ class ReplicaManager:
         """Advance the groups that have work. Frames are sent at once; the caller executes the returned writes and
         reads."""
         now = self._clock.tick()
-        self._rounds += 1
-        outbox, self._outbox = self._outbox, RoundOutput(self._rounds + 1, self._links)
+        outbox = self._outbox
+        self._outbox = RoundOutput(outbox.round.number + 1, self._links)
         self._links.begin()
         if waited := self.elections.hold_next(now) + self._links.next():
             self._dirty.extend(waited)

@@ -39,11 +39,11 @@ def test_a_lone_record_costs_its_leader_a_round_to_append_it_and_one_to_commit_i
     replicas = world.nodes[NodeId(leader)].replicas
     rounds = []
     for _ in range(10):
-        before = replicas._rounds
+        before = replicas._outbox.round.number
         answers = world.produce(leader, b"a")
         assert world.run(1_000, lambda answers=answers: bool(answers))  # type: ignore[misc]
         assert acked(answers).replicas == (1, 2, 3)
-        rounds.append(replicas._rounds - before)
+        rounds.append(replicas._outbox.round.number - before)
     assert sorted(rounds)[5] == 2, "an answer that commits nothing needs no round"
 
 
