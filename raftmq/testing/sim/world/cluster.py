@@ -254,7 +254,7 @@ class SimCluster:
             ReplicaId(target.info.node, target.info.store),
         )
         # A replacement disk also gets messages for its predecessor, while that is still in the Raft configuration.
-        faults = [fault for fault in decoded.faults if not fault.startswith("message to")]
+        faults = [fault for fault in decoded.faults if not fault.startswith("the message is for")]
         assert not faults, faults
         return decoded.frame
 
