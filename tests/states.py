@@ -16,6 +16,7 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.producers import BatchMetadata
 from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
 from raftmq.core.partition.queues.leases import Leases
@@ -30,6 +31,7 @@ Machine = TypeVar("Machine", bound=LogMachine)
 
 _CACHES: dict[type, set[str]] = {
     PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "prioritized_below"},
+    BatchMetadata: {"encoded"},
     GroupsMachine: {"_dirty", "_dirty_offsets", "_dirty_producers", "_taken_index"},
     TransactionsMachine: {"_dirty", "_taken_index"},
     ConsumerGroup: {"_views", "_shares", "is_new"},

@@ -142,7 +142,7 @@ def test_too_few_in_sync_refuses_on_arrival_and_once_more_before_the_append(worl
     held_up(world, leader)
     strict, lenient = world.gather(leader, b"s", min_in_sync=3), world.gather(leader, b"l", min_in_sync=2)
     dead = world.nodes[NodeId(others[0])].info
-    world.nodes[NodeId(leader)].replicas.heartbeats.lost(dead.node, dead.boot, world.time.tick())
+    world.nodes[NodeId(leader)].replicas.on_peer_lost(dead.node, dead.boot)
     assert world.run(5_000, lambda: bool(strict and lenient))
     assert isinstance(refused(strict), NotEnoughReplicas)
     assert refused(strict).outcome is Outcome.NOT_APPLIED

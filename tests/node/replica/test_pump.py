@@ -34,7 +34,7 @@ def test_an_all_ack_names_every_replica_and_all_logs_become_equal(world: World) 
     assert world.group(2).machine.next_offset == 3
 
 
-def test_a_lone_record_costs_its_leader_one_round(world: World) -> None:
+def test_a_lone_record_costs_its_leader_a_round_to_append_it_and_one_to_announce_its_commit(world: World) -> None:
     leader = world.elect()
     replicas = world.nodes[NodeId(leader)].replicas
     rounds = []
@@ -44,7 +44,7 @@ def test_a_lone_record_costs_its_leader_one_round(world: World) -> None:
         assert world.run(1_000, lambda answers=answers: bool(answers))  # type: ignore[misc]
         assert acked(answers).replicas == (1, 2, 3)
         rounds.append(replicas._outbox.round.number - before)
-    assert sorted(rounds)[5] == 1, "a commit is applied without a round"
+    assert sorted(rounds)[5] == 2, "an answer that commits nothing needs no round"
 
 
 def test_quorum_answers_without_the_slowest_and_all_waits_until_it_is_out_of_sync(world: World) -> None:
