@@ -58,7 +58,7 @@ def test_one_record_stays_within_its_budget_of_bytecode_steps() -> None:
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_sending_to_all_followers_at_once_changes_no_history(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    send_to_all, taken = Replication._send_to_all, set()
+    send_to_all, taken = Replication._send_to_all, set[bool]()
 
     def observed(*arguments: Any) -> bool:
         taken.add(was_taken := send_to_all(*arguments))
