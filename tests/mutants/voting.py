@@ -38,10 +38,10 @@ def vote_not_written(patch: Patch) -> None:
 
     @instead(patch, RaftNode, "ready")
     def ready(take: Any, self: RaftNode) -> Ready:
-        before = self._last_hard_state.term
+        before = self._core._handed_state.term
         taken = take(self)
         if taken.hard_state is not None and taken.hard_state.term == before:
-            return replace(taken, hard_state=None)
+            taken.hard_state = None
         return taken
 
 
@@ -53,7 +53,7 @@ def term_not_written(patch: Patch) -> None:
     def ready(take: Any, self: RaftNode) -> Ready:
         taken = take(self)
         if taken.hard_state is not None and taken.hard_state.vote is None:
-            return replace(taken, hard_state=None)
+            taken.hard_state = None
         return taken
 
 
