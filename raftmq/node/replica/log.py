@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
@@ -216,34 +217,30 @@ class EntryCache:
 
     def __init__(self, next_index: LogIndex) -> None:
         self._entries: list[LogEntry] = []
-        self._first = next_index
-        self.bytes = 0
-
-    @property
-    def first_index(self) -> LogIndex:
+        self.first_index = next_index
         """The index of the oldest cached entry, or one past the end of the log if the cache is empty."""
-        return self._first
+        self.bytes = 0
 
     @property
     def next_index(self) -> LogIndex:
         """The index after the newest cached entry."""
-        return LogIndex(self._first + len(self._entries))
+        return LogIndex(self.first_index + len(self._entries))
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        assert entries[0].index == self._first + len(self._entries), "the tail must stay contiguous"
+        assert entries[0].index == self.first_index + len(self._entries), "the tail must stay contiguous"
         self._entries += entries
         for entry in entries:
             self.bytes += entry.size
 
     def truncate_from(self, index: LogIndex) -> None:
         """Forget every entry at or after `index`."""
-        if index <= self._first:
+        if index <= self.first_index:
             self._entries.clear()
-            self._first = index
+            self.first_index = index
             self.bytes = 0
             return
-        gone = self._entries[index - self._first :]
-        del self._entries[index - self._first :]
+        gone = self._entries[index - self.first_index :]
+        del self._entries[index - self.first_index :]
         self.bytes -= sum(entry.size for entry in gone)
 
     def evict(self, budget: int, limit: LogIndex) -> None:
@@ -257,22 +254,22 @@ class EntryCache:
             count += 1
         if count:
             del self._entries[:count]
-            self._first = LogIndex(self._first + count)
+            self.first_index = LogIndex(self.first_index + count)
             self.bytes = held
 
     def get(self, index: LogIndex) -> LogEntry | None:
-        position = index - self._first
+        position = index - self.first_index
         return self._entries[position] if 0 <= position < len(self._entries) else None
 
     def range(self, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
         """Return the entries from `first` to `last` that fit `max_bytes` (at least one), or () if `first` is not
         cached.
         """
-        start = first - self._first
+        start = first - self.first_index
         if start < 0:
             return ()
         entries = self._entries
-        end, taken = min(len(entries), last - self._first + 1), 0
+        end, taken = min(len(entries), last - self.first_index + 1), 0
         if end - start > 1:
             for position in range(start, end):
                 taken += entries[position].size
@@ -353,10 +350,10 @@ class EntryCacheBudget:
         self.total -= held
 
     def _note(self, replica: Replica) -> None:
-        self.forget(replica.id)
-        if held := replica.tail.bytes:
-            self._held[replica.id] = replica, held
-            self.total += held
+        group_id, held = replica.id, replica.tail.bytes
+        self.total += held - self._held.pop(group_id, (None, 0))[1]
+        if held:
+            self._held[group_id] = replica, held
 
 
 EXTENTS_MAX = 256
@@ -389,20 +386,6 @@ class Extent:
     """The part of `size` that belongs to entries with records."""
     first_wall_ms: int
     last_wall_ms: int
-
-    def joined(self, after: Extent) -> Extent:
-        """Merge this extent with the one `after` it."""
-        assert after.first_index == self.last_index + 1, f"{after} does not follow {self}"
-        return Extent(
-            self.first_index,
-            after.last_index,
-            self.first_offset,
-            after.next_offset,
-            self.size + after.size,
-            self.record_bytes + after.record_bytes,
-            self.first_wall_ms,
-            after.last_wall_ms,
-        )
 
 
 class Extents:
@@ -488,19 +471,37 @@ class Extents:
     def _joined(self, larger: int) -> list[Extent]:
         """Return the merged extents. The size that follows an extent is doubled `larger` times, to allow more
         merges."""
-        first, *others = self._extents
-        newest, behind = self._extents[-1].last_wall_ms, self.size - first.size
-        size_max, span_max = self.size // _OF_ALL, (newest - first.first_wall_ms) // _OF_ALL
-        kept = [first]
-        for extent in others:
+        extents = self._extents
+        newest, behind = extents[-1].last_wall_ms, self.size
+        size_max, span_max = self.size // _OF_ALL, (newest - extents[0].first_wall_ms) // _OF_ALL
+        runs: list[list[Extent]] = []
+        size = began = 0
+        for extent in extents:
             behind -= extent.size
-            size, span = kept[-1].size + extent.size, extent.last_wall_ms - kept[-1].first_wall_ms
-            after = newest - extent.last_wall_ms
+            size += extent.size
+            span = extent.last_wall_ms - began
             if (
-                size <= min(size_max, (behind << larger) // _OF_THE_REST)
-                and span <= min(span_max, (after << larger) // _OF_THE_REST)
-            ):  # fmt: skip
-                kept[-1] = kept[-1].joined(extent)
+                runs
+                and size <= size_max
+                and size * _OF_THE_REST <= behind << larger
+                and span <= span_max
+                and span * _OF_THE_REST <= (newest - extent.last_wall_ms) << larger
+            ):
+                runs[-1].append(extent)
             else:
-                kept.append(extent)
-        return kept
+                runs.append([extent])
+                size, began = extent.size, extent.first_wall_ms
+        return [_merged(run) if len(run) > 1 else run[0] for run in runs]
+
+
+_size_of, _record_bytes_of = attrgetter("size"), attrgetter("record_bytes")
+
+
+def _merged(run: Sequence[Extent]) -> Extent:
+    """Return one extent that covers the consecutive extents of `run`."""
+    first, last = run[0], run[-1]
+    size, record_bytes = sum(map(_size_of, run)), sum(map(_record_bytes_of, run))
+    return Extent(
+        first.first_index, last.last_index, first.first_offset, last.next_offset, size, record_bytes,
+        first.first_wall_ms, last.last_wall_ms,
+    )  # fmt: skip
