@@ -20,7 +20,7 @@
     admin              DeleteRecords, OffsetDelete, log directories and DescribeCluster
     find_coordinator   FindCoordinator
     groups             the classic consumer group protocol; classic_group is the state of one group
-    consumer_protocol  the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
+    consumer_protocol  the KIP-848 consumer group protocol
     offsets            committed offsets, for both protocols
     group_admin        consumer group administration
     authorized_operations  what a client may do with a topic, a group or the cluster

@@ -37,7 +37,7 @@ from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, authorized_member
 from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.kafka.topic_patterns import TopicPattern
+from raftmq.common.name_patterns import TopicPattern
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:

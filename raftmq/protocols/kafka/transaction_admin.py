@@ -18,7 +18,7 @@ from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
 from raftmq.protocols.kafka.records import each_partition
 from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.kafka.topic_patterns import TopicPattern
+from raftmq.common.name_patterns import TopicPattern
 from raftmq.protocols.kafka.topics import topic_code
 from raftmq.v1 import broker_pb2, transactions_pb2
 

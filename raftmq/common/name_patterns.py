@@ -1,4 +1,4 @@
-"""Regular expressions over topic names, for pattern subscriptions of consumer groups.
+"""Regular expressions that match whole names, such as the pattern subscriptions of consumer groups.
 
 Clients supply the expressions, and Python's ``re`` can take exponential time on a short one. This automaton runs in
 time proportional to the length of the name for any expression. It supports what RE2 and Kafka clients agree on:
@@ -122,24 +122,34 @@ class TopicPattern:
     def _single(self) -> Build:
         char = self._take()
         if char == "(":
-            if self._peek() == "?":
-                if not self._text.startswith("?:", self._at):
-                    raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
-                self._at += 2
-            self._depth += 1
-            if self._depth > DEPTH_MAX:
-                raise ValueError(f"the pattern nests groups more than {DEPTH_MAX} levels deep")
-            inner = self._alternatives()
-            self._depth -= 1
-            if self._take() != ")":
-                raise ValueError("the pattern is missing a ')'")
-            return inner
+            return self._extension() if self._peek() == "?" else self._group()
         if char in "^$":
             return lambda after: self._anchor(char, after)
         if char in "*+?{":
             raise ValueError(f"the quantifier {char!r} has nothing to repeat")
-        chars = self._every if char == "." else self._class() if char == "[" else self._chars(char)
+        chars = self._every if char == "." else self._class() if char == "[" else self._equivalents(self._chars(char))
         return lambda after: self._state(chars, after)
+
+    def _extension(self) -> Build:
+        """Parse a group that begins with "(?"."""
+        if not self._text.startswith("?:", self._at):
+            raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
+        self._at += 2
+        return self._group()
+
+    def _group(self) -> Build:
+        self._depth += 1
+        if self._depth > DEPTH_MAX:
+            raise ValueError(f"the pattern nests groups more than {DEPTH_MAX} levels deep")
+        inner = self._alternatives()
+        self._depth -= 1
+        if self._take() != ")":
+            raise ValueError("the pattern is missing a ')'")
+        return inner
+
+    def _equivalents(self, chars: frozenset[str]) -> frozenset[str]:
+        """Return the characters that match where the pattern has `chars`."""
+        return chars
 
     def _anchor(self, char: str, after: int) -> int:
         state = self._state(skips=(after,))
@@ -177,7 +187,8 @@ class TopicPattern:
             else:
                 found |= low
         self._at += 1
-        return frozenset(self._every - found if is_negated else found)
+        listed = self._equivalents(frozenset(found))
+        return self._every - listed if is_negated else listed
 
     def _repeated(self, part: Build) -> Build:
         while (char := self._peek()) and char in "*+?{":

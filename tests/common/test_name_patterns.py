@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftmq.protocols.kafka.topic_patterns import TopicPattern
+from raftmq.common.name_patterns import TopicPattern
 
 
 def pattern_of(rng: Random, depth: int = 3) -> str:
