@@ -35,6 +35,7 @@ SECTIONS = {
         "topic": "Manage topics, search their records, and list their producers.",
         "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
         "exchange": "Manage exchanges and bindings, and trace routes.",
+        "policy": "Manage policies, which configure queues and exchanges by name.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
         "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",

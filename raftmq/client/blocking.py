@@ -465,7 +465,7 @@ class BlockingClient(WithTables):
         self._thread = LoopThread()
         self.sync = WaitingParts(client, self._thread)
         """The blocking administration APIs: ``admin``, ``cluster``, ``connections``, ``exchanges``, ``groups``,
-        ``monitoring``, ``queues``, ``plans``, ``transactions`` and ``users``. For example,
+        ``monitoring``, ``queues``, ``plans``, ``policies``, ``transactions`` and ``users``. For example,
         ``client.sync.admin.create_topic("orders")``
         waits for its result."""
         self.admin = named(client.admin, "admin")

@@ -34,6 +34,7 @@ from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
 from raftmq.client.monitoring import Monitoring
 from raftmq.client.plans import Plans
+from raftmq.client.policies import Policies
 from raftmq.client.producer import Producer
 from raftmq.client.publishing import PublishingClient
 from raftmq.client.queue import QueueWorker, WorkerSettings
@@ -142,6 +143,8 @@ class Client(PublishingClient):
         """Diagnoses problems, and traces and searches records."""
         self.plans = Plans(self._router)
         """Previews changes as plans, and applies them by id."""
+        self.policies = Policies(self._router)
+        """Manages policies, which configure queues and exchanges by name."""
         self.backups = Backups(self._router)
         """Reads logs and snapshots for ``raftmq backup``."""
 

@@ -76,7 +76,12 @@ class QueueGroupDescription:
     topic: str
     group: str
     settings: QueueSettings
+    """The group's own settings, without the effect of policies."""
     version: int
+    effective_settings: QueueSettings | None = None
+    """The settings that are in force, if a policy makes them differ from `settings`."""
+    policy: str = ""
+    operator_policy: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -661,8 +666,14 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
 
 
 def _group(wire: queue_pb2.QueueGroupInfo) -> QueueGroupDescription:
-    settings: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(wire.settings, strict=False)
-    return QueueGroupDescription(wire.topic, wire.group, QueueSettings(**settings), wire.version)
+    def read(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
+        settings: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(message, strict=False)
+        return QueueSettings(**settings)
+
+    effective = read(wire.effective_settings) if wire.HasField("effective_settings") else None
+    return QueueGroupDescription(
+        wire.topic, wire.group, read(wire.settings), wire.version, effective, wire.policy, wire.operator_policy
+    )
 
 
 def _counts(wire: queue_pb2.QueueCounts) -> QueueCounts:

@@ -73,6 +73,7 @@ from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
+from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.controller.unused_topics import UnusedTopics
 from raftmq.node.coordinator.coordinator import Coordinator
@@ -307,6 +308,7 @@ class NodeCore(ReplicaEvents):
             measure=probes.usage,
             connections=dispatcher.connections,
         )
+        rollout = PolicyRollout(controller)
         register_services(
             dispatcher,
             self.view,
@@ -314,6 +316,7 @@ class NodeCore(ReplicaEvents):
             copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s),
             operations=self.operations,
             recovery=self.recovery,
+            rollout=rollout,
             coordinator=coordinator,
             transactions=self.transactions,
             activity=self.activity,
@@ -372,6 +375,7 @@ class NodeCore(ReplicaEvents):
             self.operations,
             voter_restorer,
             self._unused,
+            rollout,
             coordinator,
             self._positions,
             self.transactions,

@@ -70,6 +70,21 @@ class AdminStub:
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.FromString,
                 _registered_method=True)
+        self.SetPolicy = channel.unary_unary(
+                '/raftmq.v1.Admin/SetPolicy',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.SetPolicyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.SetPolicyResponse.FromString,
+                _registered_method=True)
+        self.DeletePolicy = channel.unary_unary(
+                '/raftmq.v1.Admin/DeletePolicy',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.DeletePolicyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.DeletePolicyResponse.FromString,
+                _registered_method=True)
+        self.ListPolicies = channel.unary_unary(
+                '/raftmq.v1.Admin/ListPolicies',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.ListPoliciesRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.ListPoliciesResponse.FromString,
+                _registered_method=True)
         self.SetQuota = channel.unary_unary(
                 '/raftmq.v1.Admin/SetQuota',
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.SetQuotaRequest.SerializeToString,
@@ -143,6 +158,29 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetPolicy(self, request, context):
+        """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+        for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+        change when they learn of it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeletePolicy(self, request, context):
+        """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPolicies(self, request, context):
+        """Lists policies from this node's metadata, by virtual host and then by descending priority.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetQuota(self, request, context):
         """Sets a client's quota. It applies as soon as it is committed.
         """
@@ -201,6 +239,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.DeleteRecords,
                     request_deserializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.SerializeToString,
+            ),
+            'SetPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPolicy,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.SetPolicyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.SetPolicyResponse.SerializeToString,
+            ),
+            'DeletePolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeletePolicy,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.DeletePolicyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.DeletePolicyResponse.SerializeToString,
+            ),
+            'ListPolicies': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPolicies,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.ListPoliciesRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.ListPoliciesResponse.SerializeToString,
             ),
             'SetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.SetQuota,
@@ -408,6 +461,87 @@ class Admin:
             '/raftmq.v1.Admin/DeleteRecords',
             raftmq_dot_v1_dot_admin__pb2.DeleteRecordsRequest.SerializeToString,
             raftmq_dot_v1_dot_admin__pb2.DeleteRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/SetPolicy',
+            raftmq_dot_v1_dot_admin__pb2.SetPolicyRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.SetPolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeletePolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/DeletePolicy',
+            raftmq_dot_v1_dot_admin__pb2.DeletePolicyRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.DeletePolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPolicies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/ListPolicies',
+            raftmq_dot_v1_dot_admin__pb2.ListPoliciesRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.ListPoliciesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,15 @@ class AdminStub:
     """Advances the log start offset of a partition, as retention does. Earlier records can no longer
     be read.
     """
+    SetPolicy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetPolicyRequest, _admin_pb2.SetPolicyResponse]
+    """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+    for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+    change when they learn of it.
+    """
+    DeletePolicy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeletePolicyRequest, _admin_pb2.DeletePolicyResponse]
+    """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+    ListPolicies: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPoliciesRequest, _admin_pb2.ListPoliciesResponse]
+    """Lists policies from this node's metadata, by virtual host and then by descending priority."""
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]
@@ -87,6 +96,15 @@ class AdminAsyncStub(AdminStub):
     """Advances the log start offset of a partition, as retention does. Earlier records can no longer
     be read.
     """
+    SetPolicy: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetPolicyRequest, _admin_pb2.SetPolicyResponse]  # type: ignore[assignment]
+    """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+    for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+    change when they learn of it.
+    """
+    DeletePolicy: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeletePolicyRequest, _admin_pb2.DeletePolicyResponse]  # type: ignore[assignment]
+    """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+    ListPolicies: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPoliciesRequest, _admin_pb2.ListPoliciesResponse]  # type: ignore[assignment]
+    """Lists policies from this node's metadata, by virtual host and then by descending priority."""
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]  # type: ignore[assignment]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]  # type: ignore[assignment]
@@ -159,6 +177,33 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Advances the log start offset of a partition, as retention does. Earlier records can no longer
         be read.
         """
+
+    @_abc_1.abstractmethod
+    def SetPolicy(
+        self,
+        request: _admin_pb2.SetPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetPolicyResponse, _abc.Awaitable[_admin_pb2.SetPolicyResponse]]:
+        """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+        for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+        change when they learn of it.
+        """
+
+    @_abc_1.abstractmethod
+    def DeletePolicy(
+        self,
+        request: _admin_pb2.DeletePolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DeletePolicyResponse, _abc.Awaitable[_admin_pb2.DeletePolicyResponse]]:
+        """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+
+    @_abc_1.abstractmethod
+    def ListPolicies(
+        self,
+        request: _admin_pb2.ListPoliciesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListPoliciesResponse, _abc.Awaitable[_admin_pb2.ListPoliciesResponse]]:
+        """Lists policies from this node's metadata, by virtual host and then by descending priority."""
 
     @_abc_1.abstractmethod
     def SetQuota(

@@ -1430,6 +1430,7 @@ class GetServerInfoResponse(_message.Message):
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
       `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
+      SetPolicy, DeletePolicy, ListPolicies and `QueueGroupInfo.effective_settings`;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.

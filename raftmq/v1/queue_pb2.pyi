@@ -471,12 +471,24 @@ class QueueGroupInfo(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    EFFECTIVE_SETTINGS_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    OPERATOR_POLICY_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     version: _builtins.int
-    """From 1; grows by one whenever the settings are altered."""
+    """From 1; grows whenever the settings are altered, also by a policy."""
+    policy: _builtins.str
+    """The names of the policy and the operator policy that apply. Each is empty if there is none."""
+    operator_policy: _builtins.str
     @_builtins.property
-    def settings(self) -> Global___QueueGroupSettings: ...
+    def settings(self) -> Global___QueueGroupSettings:
+        """The group's own settings, without the effect of policies."""
+
+    @_builtins.property
+    def effective_settings(self) -> Global___QueueGroupSettings:
+        """The settings that are in force. It is unset unless a policy makes them differ from `settings`."""
+
     def __init__(
         self,
         *,
@@ -484,10 +496,13 @@ class QueueGroupInfo(_message.Message):
         group: _builtins.str = ...,
         settings: Global___QueueGroupSettings | None = ...,
         version: _builtins.int = ...,
+        effective_settings: Global___QueueGroupSettings | None = ...,
+        policy: _builtins.str = ...,
+        operator_policy: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["effective_settings", b"effective_settings", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "settings", b"settings", "topic", b"topic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_settings", b"effective_settings", "group", b"group", "operator_policy", b"operator_policy", "policy", b"policy", "settings", b"settings", "topic", b"topic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -145,6 +145,23 @@ def names() -> Iterator[Row]:
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
+def policies() -> Iterator[Row]:
+    for what, field, policy in (
+        ("no name", "name", {"name": ""}),
+        ("a name with a newline", "name", {"name": "a\nb"}),
+        ("an unbalanced pattern", "pattern", {"pattern": "(a"}),
+        ("a pattern with exponentially many states", "pattern", {"pattern": "a.{40}b"}),
+        ("an unknown target", "apply_to", {"apply_to": "topics"}),
+        ("deeply nested JSON", "definition", {"definition": "[" * 4_000}),
+        ("an unknown key", "definition", {"definition": '{"max-lenght": 1}'}),
+        ("a negative limit", "definition", {"definition": '{"max-length": -1}'}),
+    ):
+        request = admin_pb2.SetPolicyRequest(policy={"name": "p", "pattern": "^none$", **policy})
+        yield row(f"{ADMIN}/SetPolicy", what, request, "INVALID_ARGUMENT", f"policy.{field}")
+    yield row(f"{ADMIN}/DeletePolicy", "no name", admin_pb2.DeletePolicyRequest(), "INVALID_ARGUMENT", "name")
+    yield row(f"{ADMIN}/DeletePolicy", "an unknown name", admin_pb2.DeletePolicyRequest(name="x"), "NOT_FOUND", "name")
+
+
 def quotas() -> Iterator[Row]:
     def wish(what: str, field: str, **quota: Any) -> Row:
         return row(
@@ -595,6 +612,7 @@ def peers() -> Iterator[Row]:
 ROWS = [
     *unparsable(), *too_many_parts(), *names(), *topics(), *described_producers(), *alterations(), *deleted_records(),
     *fetches(), *produced(), *subscribes(), *operations(), *exchanges(), *peers(), *quotas(), *group_rows(),
+    *policies(),
     *backup_rows(),
     *rule_rows(),
     *monitoring_rows(),

@@ -261,6 +261,10 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
         output.say(f"paused: no messages are delivered until you run 'raftmq queue resume {name} {quote(group)}'")
     if declared is not None:
         output.say(f"declared as {in_words(declared)}")
+    if policies := " and ".join(filter(None, (described.policy, described.operator_policy))):
+        own, effective = asdict(described.settings), asdict(described.effective_settings or described.settings)
+        changes = QUEUE_GROUP_SETTINGS.words({key: value for key, value in effective.items() if value != own[key]})
+        output.say(f"policy {policies} applies{': ' if changes else ''}{' '.join(changes)}")
 
 
 @app.command()

@@ -21,6 +21,7 @@ from raftmq.client.exchanges import Exchanges
 from raftmq.client.groups import Groups
 from raftmq.client.monitoring import Monitoring
 from raftmq.client.plans import Plans
+from raftmq.client.policies import Policies
 from raftmq.client.queue_admin import Queues
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.tracing import processing
@@ -243,6 +244,14 @@ class BlockingPlans(_Part[Plans]):
     apply = waited(Plans.apply)
 
 
+class BlockingPolicies(_Part[Policies]):
+    """The blocking version of `Policies`, available as ``client.sync.policies``."""
+
+    set = waited(Policies.set)
+    delete = waited(Policies.delete)
+    list = waited(Policies.list)
+
+
 class BlockingQueues(_Part[Queues]):
     """The blocking version of `Queues`, available as ``client.sync.queues``."""
 
@@ -298,6 +307,7 @@ class WaitingParts:
         self.connections = BlockingConnections(client.connections, thread)
         self.monitoring = BlockingMonitoring(client.monitoring, thread)
         self.plans = BlockingPlans(client.plans, thread)
+        self.policies = BlockingPolicies(client.policies, thread)
         self.queues = BlockingQueues(client.queues, thread)
         self.transactions = BlockingTransactions(client.transactions, thread)
         self.users = BlockingUsers(client.users, thread)

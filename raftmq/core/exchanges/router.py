@@ -99,4 +99,5 @@ class Router:
         if matcher is None or matcher.exchange is not exchange:
             matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)
         fitting = tuple(binding for key in keys for binding in matcher.fitting(key, headers))
-        return Step(name, fitting, "" if fitting else matcher.exchange.alternate)
+        alternate = "" if fitting else exchange.effective_alternate
+        return Step(name, fitting, alternate if alternate and alternate in self.exchanges else "")

@@ -18,8 +18,10 @@ from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId,
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.common.schema import Schema
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
-from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
+from raftmq.core.metadata.policies import PolicyEvent
+from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import UserEvent
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind, parse_strictly
@@ -230,6 +232,8 @@ Event = (
     | OperationEnded
     | QueueGroupEvent
     | ExchangeEvent
+    | PolicyEvent
+    | PolicyApplied
     | QuotaEvent
     | UserEvent
     | RulesSet
@@ -275,6 +279,7 @@ _SETTINGS: dict[type[Event], tuple[Schema[Any], str]] = {
     TopicCreated: (TOPIC_SETTINGS, "a topic"),
     TopicAltered: (TOPIC_SETTINGS, "a topic"),
     QueueGroupSet: (QUEUE_GROUP_SETTINGS, "a queue group"),
+    QueueGroupOverridden: (QUEUE_GROUP_SETTINGS, "a queue group"),
 }
 _KINDS: dict[type[Event], str] = {
     TopicCreated: "a topic",
@@ -289,7 +294,7 @@ def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
     name, fields = _FIELDS[type(event)], to_fields(event)
     fields.pop("settings", None)
     message = storage_pb2.MetadataEvent(**{name: fields})
-    if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet):
+    if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet | QueueGroupOverridden):
         _SETTINGS[type(event)][0].to_log(event.settings, getattr(message, name))
     return message
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
+from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
 from raftmq.core.metadata.validation import check_name, fits, present
 from raftmq.errors import (
@@ -145,6 +146,12 @@ class ExchangeRecord(ExchangeDeclared):
 
     bindings: Collection[Binding] = ()
     """The bindings, in the order in which they were added."""
+    policy: AppliedPolicy | None = None
+
+    @property
+    def effective_alternate(self) -> str:
+        """The exchange's own alternate, or else that of its policy, which need not exist."""
+        return self.alternate or ("" if self.policy is None else self.policy.alternate)
 
 
 @frozen
@@ -254,7 +261,7 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     for name, unbound in by_exchange.items():
         known = image.exchanges[name]
         alternate, bindings = "" if name in orphans else known.alternate, Bindings(known.bindings).changed((), unbound)
-        records[name] = ExchangeRecord(name, known.kind, alternate, known.label, bindings)
+        records[name] = ExchangeRecord(name, known.kind, alternate, known.label, bindings, known.policy)
     unreached = [to for to, ways in by_destination.items() if len(ways) == len(image.ways[to])]
     reached = {to: ways for to, ways in by_destination.items() if len(ways) < len(image.ways[to])}
     left = {to: without(image.ways[to], ways) for to, ways in reached.items()}

@@ -22,10 +22,12 @@ from typing import Any
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
 from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.policies import PolicyEvent
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
 from raftmq.core.records.state_machine import TopicKind
@@ -76,6 +78,7 @@ SQS = 12  # topics may have SQS queue attributes, and users may have access keys
 LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
 REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 CONSUMER_TIMEOUTS = 13  # the stored declaration of an AMQP queue may have ``x-consumer-timeout``
+POLICIES = 13  # the cluster may have policies, which override the settings of queues and exchanges
 SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
@@ -102,6 +105,8 @@ def needed_for(event: Event) -> int:
         return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, PolicyEvent | PolicyApplied | QueueGroupOverridden):
+        return POLICIES
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, SessionEnded):

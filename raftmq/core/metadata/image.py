@@ -16,6 +16,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
     ExchangeEvent,
@@ -26,6 +27,7 @@ from raftmq.core.metadata.exchanges import (
     without_ways_to,
 )
 from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_changes, without
+from raftmq.core.metadata.policies import PolicyEvent, PolicySet, RankedPolicies, index_policies, replay_policy
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
@@ -79,6 +81,13 @@ class TopicRecord:
     version: int = 1
     """Rises by one whenever the settings are altered, or partitions are added."""
     kind: TopicKind = TopicKind.RECORDS
+    policy: AppliedPolicy | None = None
+
+    @property
+    def unused_ms(self) -> int:
+        """The idle time after which the topic is deleted, by its own setting or a policy, or 0 if it never is."""
+        own, given = self.settings.unused_ms, 0 if self.policy is None else self.policy.unused_ms
+        return min(own or given, given or own)
 
     @property
     def replicas(self) -> int:
@@ -196,6 +205,7 @@ class MetadataImage:
     quotas: Quotas = field(default_factory=_empty)
     exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
     """The topics and exchanges that bindings and alternates name all exist."""
+    policies: Mapping[str, PolicySet] = field(default_factory=_empty)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
     topic_names: Mapping[int, str] = field(default_factory=_empty)
@@ -206,6 +216,7 @@ class MetadataImage:
     ways: Ways = field(default_factory=_empty)
     """The bindings and alternates that lead to each topic and exchange."""
     binding_count: int = 0
+    ranked_policies: RankedPolicies = field(default_factory=_empty)
 
     def topic_by_id(self, topic_id: int) -> TopicRecord | None:
         name = self.topic_names.get(topic_id)
@@ -295,7 +306,11 @@ class MetadataImage:
             return replace(self, rules=with_rules(self.rules, event.rules))
         if isinstance(event, ExchangeEvent):
             return replay_exchange(self, event)
+        if isinstance(event, PolicyEvent):
+            return replay_policy(self, event)
         match event:
+            case PolicyApplied():
+                return self._apply_policy(event)
             case events.NodeRegistered():
                 return self._register(event)
             case events.NodeFenced(node) | events.NodeUnfenced(node):
@@ -352,6 +367,7 @@ class MetadataImage:
             topic_names=SharedMap({topic.topic_id: name for name, topic in self.topics.items()}),
             loads=_loaded({}, (partition for _, partition in self.partitions())),
             queue_groups_by_topic=SharedMap(by_topic),
+            ranked_policies=index_policies(self.policies.values()),
             ways=index_ways(self.exchanges.values()),
             binding_count=sum(len(exchange.bindings) for exchange in self.exchanges.values()),
         )
@@ -375,6 +391,7 @@ class MetadataImage:
             sorted(self.queue_groups.items()),
             self.next_queue_group_id,
             sorted(self.exchanges.items()),
+            sorted(self.policies.items()),
             sorted(self.quotas.items()),
             self.users.content(),
             all_rules(self.rules),
@@ -420,6 +437,12 @@ class MetadataImage:
 
     def _with_topic(self, topic: TopicRecord) -> MetadataImage:
         return replace(self, topics=with_changes(self.topics, {topic.name: topic}))
+
+    def _apply_policy(self, event: PolicyApplied) -> MetadataImage:
+        if not event.exchange:
+            return self._with_topic(replace(self._topic(event.topic_id, "given a policy"), policy=event.policy))
+        exchange = replace(present(self.exchanges.get(event.exchange), event), policy=event.policy)
+        return replace(self, exchanges=with_changes(self.exchanges, {exchange.name: exchange}))
 
     def _topic(self, topic_id: int, what: str) -> TopicRecord:
         topic = self.topic_by_id(topic_id)

@@ -64,6 +64,21 @@ class QueueGroupRecord(QueueGroupSet):
     """Partitions with this Raft group number or a higher one were added to the topic after the queue group was created.
     The queue group reads them from their first record, regardless of its `start` setting.
     """
+    overridden: QueueSettings | None = None
+    """The group's own settings, while a policy makes `settings` differ from them."""
+
+    @property
+    def own_settings(self) -> QueueSettings:
+        """The settings without the effect of policies. Every change of the settings must start from these."""
+        return self.overridden or self.settings
+
+
+@frozen
+class QueueGroupOverridden:
+    """A policy changed the settings that are in force for a group. The group's version rises by one."""
+
+    id: int
+    settings: QueueSettings
 
 
 @frozen
@@ -71,7 +86,7 @@ class QueueGroupDeleted:
     id: int
 
 
-QueueGroupEvent = QueueGroupSet | QueueGroupDeleted
+QueueGroupEvent = QueueGroupSet | QueueGroupOverridden | QueueGroupDeleted
 
 
 @frozen
@@ -110,7 +125,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
             f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
         )
     _check_dead_letters(image, request)
-    if known is not None and known.settings == request.settings:
+    if known is not None and known.own_settings == request.settings:
         return []
     number = image.next_queue_group_id if known is None else known.id
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
@@ -220,7 +235,7 @@ def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
         if name not in seen and name in image.topics:
             seen.add(name)
             groups = image.queue_groups_of(image.topics[name].topic_id)
-            ahead += [group.settings.dead_letter_topic for group in groups]
+            ahead += [group.own_settings.dead_letter_topic for group in groups]
     return False
 
 
@@ -240,13 +255,17 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     if isinstance(event, QueueGroupDeleted):
         index = _indexed(image, present(known, event), is_gone=True)
         return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
-    if known is None:
+    if isinstance(event, QueueGroupOverridden):
+        known = present(known, event)
+        overridden = None if event.settings == known.own_settings else known.own_settings
+        group = replace(known, settings=event.settings, overridden=overridden, version=known.version + 1)
+    elif known is None:
         fits(event.id == next_id, event)
         next_id += 1
         group = QueueGroupRecord(event.id, event.topic_id, event.name, event.settings, added_from=image.next_group_id)
     else:
         fits((known.topic_id, known.name) == (event.topic_id, event.name), event)
-        group = replace(known, settings=event.settings, version=known.version + 1)
+        group = replace(known, settings=event.settings, overridden=None, version=known.version + 1)
     return replace(
         image,
         queue_groups=with_changes(image.queue_groups, {event.id: group}),

@@ -90,7 +90,7 @@ def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wa
         owner = find(image, topic.topic_id, SQS if was_created_by(topic, SQS) else AMQP)
         wanted = replace(wanted, retention="delete_on_ack" if owner is None else owner.settings.retention)
         if owner is not None and owner.name == SQS:
-            wanted = replace(wanted, message_ttl_ms=owner.settings.message_ttl_ms)
+            wanted = replace(wanted, message_ttl_ms=owner.own_settings.message_ttl_ms)
     return replace(wanted, start="latest") if was_deleted(topic, protocol) else wanted
 
 
@@ -194,7 +194,9 @@ def _unsubscribe(image: MetadataImage, topic: TopicRecord) -> list[Event]:
 
 def _redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, QueueGroupRecord]]:
     """Return the SQS queues whose redrive policy names the queue `name`."""
-    groups = [one for one in image.queue_groups.values() if one.settings.dead_letter_topic == name and one.name == SQS]
+    groups = [
+        one for one in image.queue_groups.values() if one.name == SQS and one.own_settings.dead_letter_topic == name
+    ]
     found = ((image.topic_by_id(group.topic_id), group) for group in sorted(groups, key=lambda group: group.id))
     return [(topic, group) for topic, group in found if topic is not None]
 
@@ -203,7 +205,7 @@ def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int,
     label = _text(_label(topic, SQS) | {_SUSPENDED_RECEIVES: suspended})
     return [
         TopicAltered(topic.topic_id, replace(topic.settings, sqs_settings=label)),
-        QueueGroupSet(group.id, topic.topic_id, SQS, replace(group.settings, deliveries_max=in_force)),
+        QueueGroupSet(group.id, topic.topic_id, SQS, replace(group.own_settings, deliveries_max=in_force)),
     ]
 
 
@@ -214,7 +216,7 @@ def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
     """
     events: list[Event] = []
     for topic, group in _redriving_to(image, name):
-        if receives := group.settings.deliveries_max:
+        if receives := group.own_settings.deliveries_max:
             events += _set_receives(topic, group, in_force=0, suspended=receives)
     return events
 
@@ -231,7 +233,7 @@ def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name
             if (
                 type(receives) is int
                 and 0 < receives <= QUEUE_GROUP_SETTINGS["deliveries_max"].high
-                and not group.settings.deliveries_max
+                and not group.own_settings.deliveries_max
             ):
                 events += _set_receives(topic, group, in_force=receives, suspended=0)
     return events

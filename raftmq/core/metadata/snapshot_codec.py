@@ -27,6 +27,7 @@ from raftmq.common.schema import Schema
 from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import SharedMap, changed_keys, differences
+from raftmq.core.metadata.policies import PolicySet
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.core.metadata.users import AccessKeyMade, Users, UserSet
@@ -70,6 +71,8 @@ class Table(IntEnum):
     """The user name follows."""
     RULE = 13
     """The user name, a zero byte, the kind of resource as one byte, and the name of the resource follow."""
+    POLICY = 80
+    """`PolicySet.key` follows."""
 
     def key(self, *parts: int | str) -> bytes:
         encoded = (part.encode() if isinstance(part, str) else part.to_bytes(_NUMBER_BYTES, "big") for part in parts)
@@ -111,6 +114,7 @@ def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | 
             *_table_changes(Table.OPERATION, rows_pb2.MetadataOperationRow, before.operations, after.operations),
             *_table_changes(Table.QUEUE_GROUP, rows_pb2.MetadataQueueGroupRow, before.queue_groups, after.queue_groups),
             *_exchange_changes(before.exchanges, after.exchanges),
+            *_table_changes(Table.POLICY, storage_pb2.PolicySet, before.policies, after.policies),
             *_table_changes(Table.QUOTA, storage_pb2.ClientQuotaSet, before.quotas, after.quotas),
             *_user_changes(before.users, after.users),
             *_rule_changes(before.rules, after.rules),
@@ -121,8 +125,9 @@ def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | 
 def _encode(message: type[Message], record: Any, omit: str = "", **others: Any) -> bytes:
     """Serialize every field of `record` except `omit`. Raises ValueError for a field that `message` lacks."""
     values = {field.name: getattr(record, field.name) for field in fields(record) if field.name != omit}
-    if "settings" in values:
-        values["settings"] = _encode_settings(values["settings"])
+    for name in ("settings", "overridden"):
+        if values.get(name) is not None:
+            values[name] = _encode_settings(values[name])
     return message(**{name: to_fields(value) for name, value in values.items()}, **others).SerializeToString()
 
 
@@ -227,6 +232,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         topics=_by(lambda topic: topic.name, _topics(tables[Table.TOPIC], tables[Table.PARTITION])),
         operations=_by(lambda operation: operation.id, operations),
         queue_groups=_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
+        policies=_by(lambda policy: policy.key, _records(PolicySet, storage_pb2.PolicySet, tables[Table.POLICY])),
         quotas=_by(lambda quota: quota.client_id, quotas),
         exchanges=_by(lambda exchange: exchange.name, _exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])),
         users=_users(tables),
@@ -271,7 +277,9 @@ def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
 def _queue_groups(rows: _Rows) -> Iterator[QueueGroupRecord]:
     for _, value in rows:
         row = parse_strictly(rows_pb2.MetadataQueueGroupRow, value)
-        yield from_message(QueueGroupRecord, row, settings=_decode_settings(QueueSettings, row.settings))
+        settings = _decode_settings(QueueSettings, row.settings)
+        overridden = _decode_settings(QueueSettings, row.overridden) if row.HasField("overridden") else None
+        yield from_message(QueueGroupRecord, row, settings=settings, overridden=overridden)
 
 
 def _exchanges(exchange_rows: _Rows, binding_rows: _Rows) -> Iterator[ExchangeRecord]:

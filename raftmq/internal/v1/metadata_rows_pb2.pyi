@@ -154,6 +154,7 @@ class MetadataTopicRow(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -161,6 +162,10 @@ class MetadataTopicRow(_message.Message):
     """A serialized TopicAltered in which only the settings are set."""
     version: _builtins.int
     kind: _builtins.int
+    @_builtins.property
+    def policy(self) -> _storage_pb2.AppliedPolicy:
+        """Unset if no policy applies."""
+
     def __init__(
         self,
         *,
@@ -170,10 +175,11 @@ class MetadataTopicRow(_message.Message):
         settings: _builtins.bytes = ...,
         version: _builtins.int = ...,
         kind: _builtins.int = ...,
+        policy: _storage_pb2.AppliedPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "policy", b"policy", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -284,6 +290,7 @@ class MetadataQueueGroupRow(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ADDED_FROM_FIELD_NUMBER: _builtins.int
+    OVERRIDDEN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
@@ -291,6 +298,8 @@ class MetadataQueueGroupRow(_message.Message):
     """A serialized QueueGroupSet in which only the settings are set."""
     version: _builtins.int
     added_from: _builtins.int
+    overridden: _builtins.bytes
+    """The group's own settings, in the form of `settings`. Unset unless a policy overrides them."""
     def __init__(
         self,
         *,
@@ -300,12 +309,15 @@ class MetadataQueueGroupRow(_message.Message):
         settings: _builtins.bytes = ...,
         version: _builtins.int = ...,
         added_from: _builtins.int = ...,
+        overridden: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_overridden", b"_overridden", "overridden", b"overridden"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_from", b"added_from", "id", b"id", "name", b"name", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_overridden", b"_overridden", "added_from", b"added_from", "id", b"id", "name", b"name", "overridden", b"overridden", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__overridden: _TypeAlias = _typing.Literal["overridden"]  # noqa: Y015
+    _WhichOneofArgType__overridden: _TypeAlias = _typing.Literal["_overridden", b"_overridden"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__overridden) -> _WhichOneofReturnType__overridden | None: ...
 
 Global___MetadataQueueGroupRow: _TypeAlias = MetadataQueueGroupRow  # noqa: Y015
 
@@ -318,12 +330,17 @@ class MetadataExchangeRow(_message.Message):
     ALTERNATE_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
     NEXT_POSITION_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     kind: _builtins.int
     alternate: _builtins.str
     label: _builtins.str
     next_position: _builtins.int
     """The position that the next binding of the exchange gets."""
+    @_builtins.property
+    def policy(self) -> _storage_pb2.AppliedPolicy:
+        """Unset if no policy applies."""
+
     def __init__(
         self,
         *,
@@ -332,10 +349,11 @@ class MetadataExchangeRow(_message.Message):
         alternate: _builtins.str = ...,
         label: _builtins.str = ...,
         next_position: _builtins.int = ...,
+        policy: _storage_pb2.AppliedPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -779,6 +779,10 @@ class MetadataEvent(_message.Message):
     BINDING_ADDED_FIELD_NUMBER: _builtins.int
     BINDING_REMOVED_FIELD_NUMBER: _builtins.int
     EXCHANGE_RELABELLED_FIELD_NUMBER: _builtins.int
+    POLICY_SET_FIELD_NUMBER: _builtins.int
+    POLICY_DELETED_FIELD_NUMBER: _builtins.int
+    POLICY_APPLIED_FIELD_NUMBER: _builtins.int
+    QUEUE_GROUP_OVERRIDDEN_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_SET_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_DELETED_FIELD_NUMBER: _builtins.int
     USER_SET_FIELD_NUMBER: _builtins.int
@@ -834,6 +838,16 @@ class MetadataEvent(_message.Message):
     @_builtins.property
     def exchange_relabelled(self) -> Global___ExchangeRelabelled: ...
     @_builtins.property
+    def policy_set(self) -> Global___PolicySet: ...
+    @_builtins.property
+    def policy_deleted(self) -> Global___PolicyDeleted: ...
+    @_builtins.property
+    def policy_applied(self) -> Global___PolicyApplied: ...
+    @_builtins.property
+    def queue_group_overridden(self) -> Global___QueueGroupSet:
+        """Only the id and the settings are set."""
+
+    @_builtins.property
     def client_quota_set(self) -> Global___ClientQuotaSet: ...
     @_builtins.property
     def client_quota_deleted(self) -> Global___ClientQuotaDeleted: ...
@@ -878,6 +892,10 @@ class MetadataEvent(_message.Message):
         binding_added: Global___BindingAdded | None = ...,
         binding_removed: Global___BindingRemoved | None = ...,
         exchange_relabelled: Global___ExchangeRelabelled | None = ...,
+        policy_set: Global___PolicySet | None = ...,
+        policy_deleted: Global___PolicyDeleted | None = ...,
+        policy_applied: Global___PolicyApplied | None = ...,
+        queue_group_overridden: Global___QueueGroupSet | None = ...,
         client_quota_set: Global___ClientQuotaSet | None = ...,
         client_quota_deleted: Global___ClientQuotaDeleted | None = ...,
         user_set: Global___UserSet | None = ...,
@@ -889,11 +907,11 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -948,6 +966,131 @@ class ClientQuotaDeleted(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClientQuotaDeleted: _TypeAlias = ClientQuotaDeleted  # noqa: Y015
+
+@_typing.final
+class PolicySet(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    APPLY_TO_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    IS_OPERATOR_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    pattern: _builtins.str
+    definition: _builtins.str
+    """A JSON object."""
+    apply_to: _builtins.str
+    priority: _builtins.int
+    is_operator: _builtins.bool
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        pattern: _builtins.str = ...,
+        definition: _builtins.str = ...,
+        apply_to: _builtins.str = ...,
+        priority: _builtins.int = ...,
+        is_operator: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_to", b"apply_to", "definition", b"definition", "is_operator", b"is_operator", "name", b"name", "pattern", b"pattern", "priority", b"priority", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicySet: _TypeAlias = PolicySet  # noqa: Y015
+
+@_typing.final
+class PolicyDeleted(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    IS_OPERATOR_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    is_operator: _builtins.bool
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        is_operator: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_operator", b"is_operator", "name", b"name", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyDeleted: _TypeAlias = PolicyDeleted  # noqa: Y015
+
+@_typing.final
+class PolicyApplied(_message.Message):
+    """The policies that now apply to a topic or, if `exchange` is set, to an exchange."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    EXCHANGE_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    exchange: _builtins.str
+    @_builtins.property
+    def policy(self) -> Global___AppliedPolicy:
+        """Unset if no policy applies."""
+
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.int = ...,
+        exchange: _builtins.str = ...,
+        policy: Global___AppliedPolicy | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exchange", b"exchange", "policy", b"policy", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyApplied: _TypeAlias = PolicyApplied  # noqa: Y015
+
+@_typing.final
+class AppliedPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OPERATOR_NAME_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    UNUSED_MS_FIELD_NUMBER: _builtins.int
+    ALTERNATE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    operator_name: _builtins.str
+    definition: _builtins.str
+    """The merged definitions, as a JSON object."""
+    unused_ms: _builtins.int
+    alternate: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        operator_name: _builtins.str = ...,
+        definition: _builtins.str = ...,
+        unused_ms: _builtins.int = ...,
+        alternate: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "definition", b"definition", "name", b"name", "operator_name", b"operator_name", "unused_ms", b"unused_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppliedPolicy: _TypeAlias = AppliedPolicy  # noqa: Y015
 
 @_typing.final
 class UserSet(_message.Message):

@@ -502,7 +502,7 @@ def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
     sources = sorted(following)
     for name, exchange in image.exchanges.items():
         bound = [binding.topic or f"/{binding.exchange}" for binding in exchange.bindings]
-        following[f"/{name}"] = [*bound, f"/{exchange.alternate}"]
+        following[f"/{name}"] = [*bound, f"/{exchange.effective_alternate}"]
     # Depth-first search: a node finishes after all nodes that it leads to, except for its ancestors.
     finished: dict[str, int] = {}
     seen, path = set[str](), [("", iter(sources))]

@@ -30,6 +30,7 @@ from raftmq.node.broker.monitoring.record_search import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
 from raftmq.node.broker.operations import BackupService, OperationService
 from raftmq.node.broker.plans.service import PlanService
+from raftmq.node.broker.policies import PolicyMethods
 from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
@@ -41,6 +42,7 @@ from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.node.broker.queues.worker_stream import serve_work
 from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.controller.operation_driver import Operations
+from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
@@ -57,6 +59,7 @@ def register_services(
     copies: LogCopies,
     operations: Operations,
     recovery: Recovery,
+    rollout: PolicyRollout,
     coordinator: Coordinator,
     transactions: TransactionCoordinator,
     activity: Activity,
@@ -82,6 +85,7 @@ def register_services(
         **ClusterService(view, store, nodes, health, security).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),
+        **PolicyMethods(view, rollout).entries(),
         **SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
         **ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),

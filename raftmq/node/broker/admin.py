@@ -168,7 +168,7 @@ class AdminService:
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
         """Route the request to the controller leader if it must mark an auto-expiring topic as used."""
         topic = self._view.controller.image.topics.get(request.name) if request.touch else None
-        if topic is None or not topic.settings.unused_ms or self._view.controller.controller() is None:
+        if topic is None or not topic.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 

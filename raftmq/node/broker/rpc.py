@@ -25,14 +25,20 @@ if TYPE_CHECKING:
         AlterTopicResponse,
         CreateTopicRequest,
         CreateTopicResponse,
+        DeletePolicyRequest,
+        DeletePolicyResponse,
         DeleteRecordsRequest,
         DeleteRecordsResponse,
         DeleteTopicRequest,
         DeleteTopicResponse,
         DescribeTopicRequest,
         DescribeTopicResponse,
+        ListPoliciesRequest,
+        ListPoliciesResponse,
         ListTopicsRequest,
         ListTopicsResponse,
+        SetPolicyRequest,
+        SetPolicyResponse,
     )
     from raftmq.v1.broker_pb2 import (
         DescribeProducersRequest,
@@ -182,6 +188,9 @@ DELETE_TOPIC: Rpc[DeleteTopicRequest, DeleteTopicResponse] = Rpc("/raftmq.v1.Adm
 LIST_TOPICS: Rpc[ListTopicsRequest, ListTopicsResponse] = Rpc("/raftmq.v1.Admin/ListTopics")
 DESCRIBE_TOPIC: Rpc[DescribeTopicRequest, DescribeTopicResponse] = Rpc("/raftmq.v1.Admin/DescribeTopic")
 DELETE_RECORDS: Rpc[DeleteRecordsRequest, DeleteRecordsResponse] = Rpc("/raftmq.v1.Admin/DeleteRecords")
+SET_POLICY: Rpc[SetPolicyRequest, SetPolicyResponse] = Rpc("/raftmq.v1.Admin/SetPolicy")
+DELETE_POLICY: Rpc[DeletePolicyRequest, DeletePolicyResponse] = Rpc("/raftmq.v1.Admin/DeletePolicy")
+LIST_POLICIES: Rpc[ListPoliciesRequest, ListPoliciesResponse] = Rpc("/raftmq.v1.Admin/ListPolicies")
 
 DESCRIBE_CLUSTER: Rpc[DescribeClusterRequest, DescribeClusterResponse] = Rpc("/raftmq.v1.Cluster/DescribeCluster")
 LIST_REPLICAS: Rpc[ListReplicasRequest, ListReplicasResponse] = Rpc("/raftmq.v1.Cluster/ListReplicas")

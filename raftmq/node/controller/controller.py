@@ -13,14 +13,14 @@ import asyncio
 import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import partial, reduce
 
 import structlog
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.config import ClusterConfig
-from raftmq.core.metadata import events, features, nodes, shared_queues, topics
+from raftmq.core.metadata import events, features, nodes, policy_effects, shared_queues, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
@@ -260,13 +260,13 @@ class Controller:
         return self._replayed(self.image, decide(self.image))[1]
 
     def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
-        """Apply the events in `decided`, preceded by any that they require, and return all events and the resulting
-        metadata.
+        """Apply the events in `decided`, preceded by any that they require and followed by the effects of policies, and
+        return all events and the resulting metadata.
         """
         permitted = features.allowed(image, self.members(), decided)
-        for event in permitted:
-            image = image.replay(event)
-        return permitted, image
+        after = reduce(MetadataImage.replay, permitted, image)
+        effects = policy_effects.following(image, after, decided)
+        return [*permitted, *effects], reduce(MetadataImage.replay, effects, after)
 
     def members(self) -> list[ReplicaId]:
         """Return the replicas of the metadata Raft group. Each of their nodes applies every metadata change."""

@@ -108,7 +108,7 @@ class UnusedTopics:
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
         changed = differences(before.topics, image.topics)
         for old, _ in changed:
-            if old is not None and old.settings.unused_ms:
+            if old is not None and old.unused_ms:
                 del self._readers.last_ms[old.name]
                 self._not_before_ms.pop(old.name, None)
                 for partition in old.partitions:
@@ -116,7 +116,7 @@ class UnusedTopics:
                     self._leaders.pop(partition.group, None)
                     self._leased.discard(partition.group)
         for _, new in changed:
-            if new is not None and new.settings.unused_ms:
+            if new is not None and new.unused_ms:
                 self._readers.last_ms[new.name] = _now_ms()
                 self._partitions.update((partition.group, new.name) for partition in new.partitions)
                 self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
@@ -185,7 +185,7 @@ class UnusedTopics:
         return [
             (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
             for name, last_ms in self._readers.last_ms.items()
-            if (topic := topics.get(name)) is not None and topic.settings.unused_ms
+            if (topic := topics.get(name)) is not None and topic.unused_ms
         ]
 
     async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
@@ -216,7 +216,7 @@ class UnusedTopics:
         if unused:
             await self._controller.decide(delete, WITHIN_MS)
         for topic in deleted:
-            _log.info("deleted a topic that was not used", topic=topic.name, unused_ms=topic.settings.unused_ms)
+            _log.info("deleted a topic that was not used", topic=topic.name, unused_ms=topic.unused_ms)
 
     async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
         if node == self._controller.node_id:
@@ -225,7 +225,7 @@ class UnusedTopics:
 
 
 def _span_ms(topic: TopicRecord) -> int:
-    return max(topic.settings.unused_ms, LEAST_MS)
+    return max(topic.unused_ms, LEAST_MS)
 
 
 def _packed(numbers: Sequence[int]) -> bytes:

@@ -17,8 +17,9 @@ from typing import Any
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata import features
+from raftmq.core.metadata import features, policy_definitions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import fields
@@ -31,11 +32,9 @@ GROUP = "amqp"
 """The queue group through which AMQP clients consume a topic."""
 LEASE_MS = 10_000
 """The lease time. After a node dies, its consumers' messages are redelivered when this has passed."""
-AT_ONCE_MS = 1_000
-"""The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
 QUORUM_DELIVERY_LIMIT = 20
 """The ``x-delivery-limit`` of a quorum queue that sets none, as in RabbitMQ 4."""
-DEFAULT_EXCHANGE = "amq.default"
+DEFAULT_EXCHANGE = policy_definitions.DEFAULT_EXCHANGE
 """The name of the default (nameless) exchange in settings and ACLs."""
 BUILT_IN = {
     "amq.direct": "direct", "amq.fanout": "fanout", "amq.topic": "topic", "amq.headers": "headers",
@@ -76,6 +75,11 @@ class Declaration:
     type: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
     """Only the arguments that have an effect."""
+
+    @property
+    def original(self) -> Declaration:
+        """The declaration as the client sent it, without the effect of policies."""
+        return self
 
     @property
     def is_durable(self) -> bool:
@@ -235,6 +239,7 @@ def expect_same(present: Declaration, wanted: Declaration) -> None:
     The queue type is not compared: it makes no difference here, so programs that disagree about it can share a queue.
     Nor is the consumer timeout, which a queue from an earlier release lacks even if it was declared with one.
     """
+    present = present.original
     flags = ["type", "durable", "auto_delete", "internal"]
     if wanted.exclusive:
         flags.remove("durable")  # it ends with its connection anyway

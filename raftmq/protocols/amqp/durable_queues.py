@@ -17,6 +17,7 @@ from typing import Any
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
 from raftmq.errors import (
     MessageTooLarge,
@@ -35,7 +36,8 @@ from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.consumer_selection import Demand
 from raftmq.protocols.amqp.context import AmqpContext
-from raftmq.protocols.amqp.declarations import AT_ONCE_MS, GROUP, LEASE_MS, Declaration, from_label
+from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
+from raftmq.protocols.amqp.effective_arguments import with_policy
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.leased_queue import ReceiveResult
 from raftmq.protocols.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
@@ -55,7 +57,8 @@ rejections and their dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
-    return from_label(topic.settings.amqp_settings) or Declaration(topic.name)
+    """Return the declaration that is in force for a durable queue, including the arguments of its policy."""
+    return with_policy(from_label(topic.settings.amqp_settings) or Declaration(topic.name), topic.policy)
 
 
 class Topic(Outbox[_Item]):
@@ -73,20 +76,24 @@ class Topic(Outbox[_Item]):
         may_have_credit: Callable[[], bool],
     ) -> None:
         super().__init__(context)
-        self.declared = declared_of(record)
+        self.follow_policy(record)
         self.identity = record.topic_id
         self.label = record.settings.amqp_settings
         self._name = record.name
         self._broker = context.elevated(privileged_calls.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
-        self._expires_at_once = self.declared.is_immediate
-        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
-        self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._producer = 0
         self._sequences: dict[int, int] = {}
         self._turn = 0
+
+    def follow_policy(self, record: TopicRecord) -> None:
+        """Take over the arguments that are in force under the topic's current policy."""
+        self.declared, self.policy = declared_of(record), record.policy
+        self._expires_at_once = self.declared.is_immediate
+        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
+        self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
 
     def _record(self) -> TopicRecord:
         """Return the topic's metadata, or raise UnknownTopic if it was deleted."""
@@ -273,7 +280,7 @@ class Topic(Outbox[_Item]):
         return any(one.unrouted for one in described.partitions)
 
     async def count(self, *, is_use: bool) -> int:
-        if is_use and self._record().settings.unused_ms:
+        if is_use and self._record().unused_ms:
             touch = self._broker.call(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True))
             return (await asyncio.gather(touch, self.count(is_use=False)))[1]
         if self._settings() is None:  # counting must not create a queue group

@@ -105,7 +105,6 @@ class LeasedQueue(Queue):
         self._worker = self._new_worker()
         self._surplus: deque[Message] = deque()
         """Messages that are leased but not yet delivered."""
-        self._may_lease_ahead = not {"x-max-priority", "x-delivery-limit"} & declared.arguments.keys()
         self._ahead = 0
         self._received_s = 0.0
         self._taken = 0
@@ -224,7 +223,8 @@ class LeasedQueue(Queue):
         """
         now = asyncio.get_running_loop().time()
         expected = int(self._taken * SURPLUS_S / 2 / max(0.001, now - self._received_s))
-        may = self._may_lease_ahead and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
+        is_unobservable = self.declared.arguments.keys().isdisjoint(("x-max-priority", "x-delivery-limit"))
+        may = is_unobservable and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
         self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
         self._taken, self._received_s = 0, now
 

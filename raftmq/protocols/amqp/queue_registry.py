@@ -14,6 +14,7 @@ reconnect, the older queue is deleted, because its clients have most likely move
 
 from __future__ import annotations
 
+import asyncio
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -26,9 +27,11 @@ from raftmq.common.ids import NodeId
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
+from raftmq.node.controller.policy_rollout import batch_size
 from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.durable_queues import Topic
+from raftmq.protocols.amqp.effective_arguments import with_matching_policy
 from raftmq.protocols.amqp.leased_queue import LeasedQueue
 from raftmq.protocols.amqp.queue import ELSEWHERE, Queue
 from raftmq.protocols.amqp.transient.directory import Directory, Home, exchange_in
@@ -97,7 +100,13 @@ class Queues:
             return None
         if home.node not in self._nodes:
             self._nodes[home.node] = RemoteNode(self._context, home.node, self._gossip.probe)
-        return RemoteQueue(key, home, self._nodes[home.node])
+        remote = RemoteQueue(key, home, self._nodes[home.node])
+        remote.declared = self._with_policy(key, home.declared)
+        return remote
+
+    def _with_policy(self, key: str, declared: Declaration) -> Declaration:
+        """Return the declaration that is in force for a transient queue. A direct reply address has no policy."""
+        return declared if key.startswith(REPLIES) else with_matching_policy(self._context.cluster.image, key, declared)
 
     def _home(self, key: str) -> Home | None:
         """Locate a queue on another node. A reply queue may be needed before its node has announced it."""
@@ -189,7 +198,9 @@ class Queues:
     def add(self, key: str, declared: Declaration, owner: object | None) -> MemoryQueue:
         """Create a transient queue that no other node knows yet. Raise PreconditionFailed at the node's limit."""
         self._require_capacity(len(self.in_memory) < QUEUES_MAX)
-        queue = self.in_memory[key] = MemoryQueue(self._context, key, declared, self, self.route_dead_letter)
+        queue = self.in_memory[key] = MemoryQueue(
+            self._context, key, self._with_policy(key, declared), self, self.route_dead_letter
+        )
         queue.owner = owner
         if key.startswith(REPLIES):
             self._directory.routes_version += 1
@@ -309,10 +320,27 @@ class Queues:
         _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
         self.delete_now(queue)
 
+    async def _follow_policies(self) -> None:
+        """Apply changed policies to the transient queues that this node has or consumes, a few at a time."""
+        size = batch_size(self._context.cluster.image.ranked_policies)
+        for done, queue in enumerate([*self.in_memory.values(), *self._leased.values()], 1):
+            if not (queue.is_gone or queue.key in self._topics):
+                declared = self._with_policy(queue.key, queue.declared)
+                if not isinstance(queue, MemoryQueue):
+                    queue.declared = declared
+                elif declared != queue.declared:
+                    queue.follow_policy(declared)
+            if done % size == 0:
+                self._directory.routes_version += 1
+                await asyncio.sleep(0)
+        self._directory.routes_version += 1
+
     def follow_metadata(self) -> None:
         """Drop the queues and bindings that a change of topics or exchanges has made obsolete."""
         before, image = self._image, self._context.cluster.image
         self._image = image
+        if image.ranked_policies is not before.ranked_policies:
+            self._context.spawn(self._follow_policies())
         if image.topics is before.topics and image.exchanges is before.exchanges:
             return
         for key, topic in list(self._topics.items()):
@@ -323,6 +351,11 @@ class Queues:
                 del self._topics[key]
                 if (leased := self._leased.get(key)) is not None and not leased.is_gone:
                     leased.end()
+            elif record.policy is not topic.policy:
+                topic.follow_policy(record)
+                self._directory.routes_version += 1
+                if (leased := self._leased.get(key)) is not None:
+                    leased.declared = topic.declared
         for key in [key for key in self.in_memory if key in image.topics]:
             self._give_way(self.in_memory[key], "a topic")
         if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:

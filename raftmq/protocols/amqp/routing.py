@@ -89,7 +89,9 @@ class _Router(Router):
         in_memory = [binding for key in keys for binding in self._directory.fitting(exchange, key, headers)]
         if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             return Step(name, fitting)
-        alternate = exchange.alternate or own_name(exchange_of(exchange).arguments.get("alternate-exchange", ""))
+        alternate = exchange.effective_alternate or own_name(
+            exchange_of(exchange).arguments.get("alternate-exchange", "")
+        )
         return Step(name, (), alternate if alternate in self.exchanges else "")
 
 

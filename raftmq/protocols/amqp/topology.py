@@ -162,7 +162,7 @@ class Topology:
             return
         await self._cluster.catch_up(CATCH_UP_MS)
         if (topic := self._topic_without_group(key)) is not None and not self._deleted_topic(key):
-            await self._set_group(session, topic, declared_of(topic))
+            await self._set_group(session, topic, declared_of(topic).original)
             await self._known_everywhere()
 
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:

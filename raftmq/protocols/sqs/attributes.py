@@ -77,6 +77,11 @@ class Queue:
         return self.topic.name
 
     @property
+    def settings(self) -> QueueSettings:
+        """The settings behind the queue's attributes. Policies do not change attributes, so CreateQueue can be repeated."""
+        return self.group.own_settings
+
+    @property
     def is_fifo(self) -> bool:
         return self.group.settings.ordered_by_key
 

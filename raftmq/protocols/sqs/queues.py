@@ -66,7 +66,7 @@ async def create_queue(session: Session, params: Json) -> Json:
         await _adopt(session, topic, given, tags)
     else:
         _require_same(session, queue, given)
-        await _until_started(session, name, queue.group.settings)
+        await _until_started(session, name, queue.settings)
     return {"QueueUrl": session.url(name)}
 
 
@@ -162,8 +162,8 @@ async def _until_started(session: Session, name: str, settings: QueueSettings) -
 
 
 def _require_same(session: Session, queue: Queue, given: Mapping[str, str]) -> None:
-    present = attributes.describe(queue.group.settings, queue.label, session.arn)
-    wanted = attributes.describe(*attributes.changed(queue.group.settings, queue.label, given), session.arn)
+    present = attributes.describe(queue.settings, queue.label, session.arn)
+    wanted = attributes.describe(*attributes.changed(queue.settings, queue.label, given), session.arn)
     for name in sorted({*present, *wanted}):
         if present.get(name) != wanted.get(name):
             problem = f"A queue already exists with the same name and a different value for attribute {name}"
@@ -235,7 +235,7 @@ def sources_of(session: Session, queue: Queue) -> list[str]:
 def _all(session: Session) -> list[tuple[str, QueueSettings]]:
     """Return the queues that the caller may describe."""
     image, sees = session.context.cluster.image, session.calls.sees(session.caller)
-    settings = {group.topic_id: group.settings for group in image.queue_groups.values() if group.name == GROUP}
+    settings = {group.topic_id: group.own_settings for group in image.queue_groups.values() if group.name == GROUP}
     return [
         (name, settings[topic.topic_id])
         for name, topic in image.topics.items()
@@ -282,8 +282,8 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
     queue, wanted = await session.queue(params, fresh=True), set(fields.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
         raise attributes.unknown(min(unknown))
-    found = attributes.describe(queue.group.settings, queue.label, session.arn)
-    for name, limit in attributes.topic_limits(queue.topic, queue.group.settings).items():
+    found = attributes.describe(queue.settings, queue.label, session.arn)
+    for name, limit in attributes.topic_limits(queue.topic, queue.settings).items():
         found[name] = str(min(int(found[name]), limit))
     found["QueueArn"] = session.arn(queue.name)
     found["CreatedTimestamp"] = str(queue.label.created_s)
@@ -307,12 +307,12 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     if not given:
         raise missing("Attributes")
     session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
-    attributes.check_topic_limits(queue.topic, queue.group.settings, given)
-    had_dead_letters = bool(queue.group.settings.dead_letter_topic)
+    attributes.check_topic_limits(queue.topic, queue.settings, given)
+    had_dead_letters = bool(queue.settings.dead_letter_topic)
     changed = partial(attributes.changed, given=given, cluster_version=_version(session))
-    while (settings := changed(queue.group.settings, queue.label)[0]) != queue.group.settings:
+    while (settings := changed(queue.settings, queue.label)[0]) != queue.settings:
         is_resumed = settings.deliveries_max and queue.label.suspended_receives
-        if is_resumed or settings.dead_letter_topic != queue.group.settings.dead_letter_topic:
+        if is_resumed or settings.dead_letter_topic != queue.settings.dead_letter_topic:
             _check_dead_letters(session, queue.name, settings)
         try:
             await _set_group(session, queue, settings)

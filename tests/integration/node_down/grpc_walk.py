@@ -99,6 +99,9 @@ async def _topics(call: Caller) -> None:
     assert [result.topic.name for result in created.results] == ["of-1", "of-2", "of-3"]
     await call("Admin.ListTopics")
     await call("Admin.DescribeTopic", name="grpc", touch=True)
+    await call("Admin.SetPolicy", policy={"name": "short", "pattern": "^of-", "definition": '{"max-length": 9}'})
+    await call("Admin.ListPolicies")
+    await call("Admin.DeletePolicy", name="short")
     await call("Admin.SetQuota", quota={"client_id": "limited", "requests_per_s": 10})
     await call("Admin.ListQuotas")
     await call("Admin.DeleteQuota", client_id="limited")

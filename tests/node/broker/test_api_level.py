@@ -31,7 +31,7 @@ LEVELS = {
     12: "Admin: CreateTopics; Queue: Purge ListTemporaryQueues; Plans: MakePlan ApplyPlan; "
     "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings",
     13: "Access: CreateAccessKey DeleteAccessKey ListAccessKeys",
-    14: "Connections: ListConnections CloseConnection; Queue: MoveBack",
+    14: "Connections: ListConnections CloseConnection; Queue: MoveBack; Admin: SetPolicy DeletePolicy ListPolicies",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

@@ -62,7 +62,7 @@ class DeadLetterQueues:
         while pending:
             if (record := exchanges.get(pending.pop())) is not None:
                 topics.update((binding.topic, None) for binding in record.bindings if binding.topic)
-                further = {record.alternate, *(binding.exchange for binding in record.bindings)} - reached
+                further = {record.effective_alternate, *(binding.exchange for binding in record.bindings)} - reached
                 reached |= further
                 pending += sorted(further)
         return topics

@@ -66,7 +66,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     if not values:
         raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
     group = _group(planning, change.topic, change.group)
-    after = replace(group.settings, **values)
+    after = replace(group.own_settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
     await planning.validate(rpc.SET_GROUP, request)
@@ -80,7 +80,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         outcome = f"Paused {label}."
     elif values == {"paused": False}:
         summary, outcome = f"Delivery to {label} will resume.", f"Resumed {label}."
-    losses = _losses(group.settings, after)
+    losses = _losses(group.own_settings, after)
     return Draft(
         summary,
         rpc.SET_GROUP,

@@ -50,9 +50,14 @@ class QueueGroupMethods:
         self._view.expect_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
-        return queue_pb2.QueueGroupInfo(
-            topic=topic, group=group.name, settings=settings_to_proto(group.settings), version=group.version
+        info = queue_pb2.QueueGroupInfo(
+            topic=topic, group=group.name, settings=settings_to_proto(group.own_settings), version=group.version
         )
+        if group.overridden is not None:
+            info.effective_settings.CopyFrom(settings_to_proto(group.settings))
+        if (record := self._view.controller.image.topics.get(topic)) is not None and record.policy is not None:
+            info.policy, info.operator_policy = record.policy.name, record.policy.operator_name
+        return info
 
     # -- methods -----------------------------------------------------------------------------------------------------
 

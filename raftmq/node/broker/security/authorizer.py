@@ -159,6 +159,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.DeleteRecords": (_topic(DELETE),),
     "Admin.ListTopics": SIGNED_IN,
     "Admin.DescribeTopic": (_topic(DESCRIBE, "name"),),
+    # A policy can delete the messages of any queue, or send them to another one.
+    "Admin.SetPolicy": _ADMINISTER,
+    "Admin.DeletePolicy": _ADMINISTER,
+    "Admin.ListPolicies": _SEE_CLUSTER,
     "Admin.SetQuota": _OPERATE,
     "Admin.DeleteQuota": _OPERATE,
     "Admin.ListQuotas": _SEE_CLUSTER,

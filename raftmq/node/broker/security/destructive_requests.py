@@ -15,6 +15,7 @@ from typing import Any
 
 from raftmq.common.auth.callers import Caller
 from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policy_effects import policy_of_topic
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.settings import (
     NO_LIMIT,
@@ -36,6 +37,8 @@ def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> 
         return True
     changes: dict[str, Any] = TOPIC_SETTINGS.given(request)
     wanted = replace(topic.settings, **changes)
+    if policy_of_topic(image, replace(topic, settings=wanted)) != policy_of_topic(image, topic):
+        return False  # A queue's label has its type, which decides the policy.
     return _keeps_as_much(topic.settings, wanted) and not _drops_more(topic.settings.depth, wanted.depth)
 
 
@@ -73,7 +76,7 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
     given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
     wanted = QueueSettings(**given)
     known = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
-    present = QueueSettings() if known is None else known.settings
+    present = QueueSettings() if known is None else known.own_settings
     if wanted.retention not in (KEEPS_LOG, present.retention):
         return False
     drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)

@@ -63,13 +63,6 @@ class MemoryQueue(Queue):
         self._context = context
         self._registry = registry
         self._route_dead_letter = route_dead_letter
-        given = declared.arguments
-        self._ttl_ms: float = given.get("x-message-ttl", inf)
-        self._length_max: float = given.get("x-max-length", inf)
-        self._bytes_max: float = given.get("x-max-length-bytes", inf)
-        self._priority_max: int = given.get("x-max-priority", 0)
-        self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
-        self._rejects = declared.rejects_overflow
         self._ready: list[tuple[_Place, Message]] = []
         """A heap, in which all positions are distinct."""
         self._ready_bytes = 0
@@ -77,7 +70,19 @@ class MemoryQueue(Queue):
         self._expiry: asyncio.TimerHandle | None = None
         self._idle: asyncio.TimerHandle | None = None
         self._delayed: dict[Message, asyncio.TimerHandle] = {}
+        self.follow_policy(declared)
+
+    def follow_policy(self, declared: Declaration) -> None:
+        """Take over the arguments that are now in force. As in RabbitMQ, messages keep the TTL that they arrived with."""
+        self.declared, given = declared, declared.arguments
+        self._ttl_ms: float = given.get("x-message-ttl", inf)
+        self._length_max: float = given.get("x-max-length", inf)
+        self._bytes_max: float = given.get("x-max-length-bytes", inf)
+        self._priority_max: int = given.get("x-max-priority", 0)
+        self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
+        self._rejects = declared.rejects_overflow
         self.touch()
+        self.feed()
 
     def own_consumers(self) -> int:
         return len(self.consumers) - self.remote_consumers

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -12,11 +13,13 @@ from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 from raftmq.node.backup.job import BackupJob
+from raftmq.testing.sim.pairs import policies
 from raftmq.testing.sim.pairs.context import Context
 from raftmq.testing.sim.pairs.features import (
     ADDED_PARTITIONS,
     BACKUP,
     DEPTH_LIMIT,
+    POLICIES,
     RECREATION,
     REPLICA_MOVES,
     Feature,
@@ -41,6 +44,7 @@ class Operator:
             RECREATION: self._recreate,
             REPLICA_MOVES: self._move_replica,
             BACKUP: self._back_up,
+            POLICIES: partial(policies.change, context),
         }
 
     def close(self) -> None:
@@ -53,6 +57,8 @@ class Operator:
         context = self._context
         doubtful = [feature for feature in context.features if rejections(feature, context.features)]
         context.features = [feature for feature in context.features if feature not in doubtful]
+        if POLICIES in context.features:
+            await policies.set_first(context, task)
         await self._create(task)
         for feature in doubtful:
             await self._ask_for(task, feature)

@@ -20,7 +20,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.pairs import features
+from raftmq.testing.sim.pairs import features, policies
 from raftmq.testing.sim.pairs.checks import Checks, FinalRead
 from raftmq.testing.sim.pairs.consumers import Member, TokenWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.context import Context
@@ -173,6 +173,8 @@ class PairRun:
                 await writer.write_until_accepted(partition, b"last %d" % partition, is_tombstone=True)
         await self._until(partial(self._backlog, client))
         await self._until(partial(self._unremoved, client))
+        if features.POLICIES in context.features:
+            await self._until(partial(policies.unapplied, context))
         self._waiting_for = "the topic cannot be read"
         if context.compacts:
             await asyncio.sleep(1.0)  # tombstones expire

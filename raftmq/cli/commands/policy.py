@@ -1,0 +1,94 @@
+"""``raftmq policy`` manages policies, which give settings to all queues or exchanges that match a pattern."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client.policies import PolicyDescription
+
+app = typer.Typer(help="Manage policies, which configure queues and exchanges by name.", no_args_is_help=True)
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the policy.", show_default=False)]
+VhostOption = Annotated[str, typer.Option(help="The virtual host of the policy.")]
+OperatorOption = Annotated[
+    bool, typer.Option("--operator", help="Use an operator policy, which applies in addition to a queue's policy.")
+]
+
+
+@app.command("set")
+@client_command
+async def set_policy(
+    target: Target,
+    name: NameArgument,
+    pattern: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATTERN", help="A regular expression that must match a part of the name.", show_default=False
+        ),
+    ],
+    definition: Annotated[
+        str,
+        typer.Argument(
+            metavar="DEFINITION", help="""A JSON object, such as '{"max-length": 1000}'.""", show_default=False
+        ),
+    ],
+    apply_to: Annotated[
+        str, typer.Option(help="What the policy applies to: all, queues, classic_queues, quorum_queues or exchanges.")
+    ] = "all",
+    priority: Annotated[int, typer.Option(help="Only the matching policy with the highest priority applies.")] = 0,
+    vhost: VhostOption = "/",
+    operator: OperatorOption = False,
+) -> None:
+    """Create or replace a policy for existing and future queues and exchanges.
+
+    The keys of the definition are message-ttl, expires, max-length, max-length-bytes, overflow, delivery-limit,
+    dead-letter-exchange, dead-letter-routing-key, consumer-timeout and alternate-exchange. A new limit also removes the
+    existing messages that exceed it.
+    """
+    try:
+        keys = json.loads(definition)
+    except (ValueError, RecursionError):
+        keys = None
+    if not isinstance(keys, dict):
+        raise typer.BadParameter("""must be a JSON object, such as '{"max-length": 1000}'""", param_hint="DEFINITION")
+    async with target.client() as client:
+        await client.policies.set(
+            name, pattern, keys, vhost=vhost, apply_to=apply_to, priority=priority, operator=operator
+        )
+    output.say(f"set policy {name}")
+
+
+@app.command("list")
+@client_command
+async def list_policies(
+    target: Target,
+    vhost: Annotated[str, typer.Option(help="List only the policies of this virtual host.", show_default=False)] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List policies, with the highest priority first."""
+    async with target.look_up() as client:
+        policies = await client.policies.list(vhost)
+
+    def row(policy: PolicyDescription) -> tuple[str, ...]:
+        name = f"{policy.name} (operator)" if policy.operator else policy.name
+        definition = json.dumps(policy.definition, ensure_ascii=False)
+        return policy.vhost, name, policy.pattern, policy.apply_to, str(policy.priority), definition
+
+    columns = ("virtual host", "name", "pattern", "applies to", "#priority", "definition")
+    output.show_list(policies, columns, row, as_json=as_json, nothing="no policies")
+
+
+@app.command()
+@client_command
+async def delete(
+    target: Target, name: NameArgument, vhost: VhostOption = "/", operator: OperatorOption = False
+) -> None:
+    """Delete a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+    async with target.client() as client:
+        await client.policies.delete(name, vhost=vhost, operator=operator)
+    output.say(f"deleted policy {name}")

@@ -1,0 +1,191 @@
+"""Stores policies in the cluster metadata, and finds the one that applies to a name.
+
+A policy gives settings to all queues or exchanges of a virtual host whose names match its pattern. As in RabbitMQ, only
+the matching policy with the highest priority applies, together with one operator policy. ``policy_definitions`` has the
+keys of a definition, and ``policy_effects`` records what follows from them for each queue and exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from raftmq.common.frozen import frozen
+from raftmq.common.search_patterns import SearchPattern
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata import policy_definitions as definitions
+from raftmq.core.metadata.applied_policy import AppliedPolicy
+from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
+from raftmq.core.metadata.policy_definitions import CLASSIC, EXCHANGE, QUORUM
+from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+NAME_BYTES_MAX = 255
+POLICIES_MAX = 10_000
+VHOST_POLICIES_MAX = 1_000
+"""The limit per virtual host. It bounds the time that matching one name takes."""
+STEPS_TOTAL_MAX = 4_000_000
+"""The limit on the compiled size of all patterns, which every node keeps in memory. See `SearchPattern.steps`."""
+APPLY_TO = {
+    "all": (EXCHANGE, CLASSIC, QUORUM),
+    "queues": (CLASSIC, QUORUM),
+    "classic_queues": (CLASSIC,),
+    "quorum_queues": (QUORUM,),
+    "exchanges": (EXCHANGE,),
+    "streams": (),
+}
+
+
+@frozen
+class PolicyDeleted:
+    """A policy was deleted. The fields identify a policy."""
+
+    vhost: str
+    name: str
+    is_operator: bool = False
+
+    @property
+    def key(self) -> str:
+        """The key of the policy in `MetadataImage.policies`."""
+        return _key(self)
+
+
+@frozen
+class PolicySet:
+    """A policy was created or replaced."""
+
+    vhost: str
+    name: str
+    pattern: str
+    definition: str
+    """A JSON object."""
+    apply_to: str = "all"
+    priority: int = 0
+    is_operator: bool = False
+
+    @property
+    def key(self) -> str:
+        return _key(self)
+
+
+PolicyEvent = PolicySet | PolicyDeleted
+RankedPolicies = Mapping[str, tuple[PolicySet, ...]]
+"""The policies by the prefix of their virtual host, with the highest priority first."""
+
+
+def _key(policy: PolicyEvent) -> str:
+    return f"{VirtualHost(policy.vhost).prefix}/{'operator' if policy.is_operator else 'user'}/{policy.name}"
+
+
+def _ranked(policies: Iterable[PolicySet]) -> tuple[PolicySet, ...]:
+    return tuple(sorted(policies, key=lambda policy: (-policy.priority, policy.name, policy.is_operator)))
+
+
+def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
+    by_prefix: dict[str, list[PolicySet]] = {}
+    for policy in policies:
+        by_prefix.setdefault(VirtualHost(policy.vhost).prefix, []).append(policy)
+    return SharedMap({prefix: _ranked(found) for prefix, found in sorted(by_prefix.items())})
+
+
+def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
+    """Apply a policy event. Queues and exchanges change only through later events: see ``policy_effects``."""
+    prefix, known = VirtualHost(event.vhost).prefix, image.policies.get(event.key)
+    ranked = [policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known]
+    if isinstance(event, PolicySet):
+        policies, ranked = with_changes(image.policies, {event.key: event}), [*ranked, event]
+    else:
+        policies = without(image.policies, [event.key])
+    index = image.ranked_policies
+    index = with_changes(index, {prefix: _ranked(ranked)}) if ranked else without(index, [prefix])
+    return replace(image, policies=policies, ranked_policies=index)
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+@lru_cache(POLICIES_MAX)
+def compiled(pattern: str) -> SearchPattern:
+    """Return the automaton of a policy's pattern. Raises ValueError."""
+    return SearchPattern(pattern)
+
+
+def validated(policy: PolicySet) -> PolicySet:
+    """Return the policy in the form that is stored. Raises InvalidArgument with the field of SetPolicyRequest."""
+    if not policy.name.isprintable() or not 0 < len(policy.name.encode()) <= NAME_BYTES_MAX:
+        raise InvalidArgument(
+            f"a policy's name must be 1 to {NAME_BYTES_MAX} bytes of printable characters", field="policy.name"
+        )
+    if policy.apply_to not in APPLY_TO:
+        raise InvalidArgument(f"must be one of {', '.join(APPLY_TO)}", field="policy.apply_to")
+    if not -(2**63) <= policy.priority < 2**63:
+        raise InvalidArgument("must fit into 64 bits", field="policy.priority")
+    try:
+        compiled(policy.pattern)
+    except ValueError as error:
+        raise InvalidArgument(str(error), field="policy.pattern") from None
+    return replace(policy, definition=definitions.normalized(policy.definition))
+
+
+def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = False) -> list[PolicySet]:
+    """Create or replace a policy. With `only_new`, an existing policy stays as it is.
+
+    Raises InvalidArgument, NotFound (the virtual host does not exist), or PreconditionFailed at a limit.
+    """
+    policy, prefix = validated(policy), VirtualHost(policy.vhost).prefix
+    known = image.policies.get(policy.key)
+    if known is not None and (only_new or known == policy):
+        return []
+    if known is None and (
+        len(image.policies) >= POLICIES_MAX or len(image.ranked_policies.get(prefix, ())) >= VHOST_POLICIES_MAX
+    ):
+        raise PreconditionFailed(
+            f"a virtual host can have at most {VHOST_POLICIES_MAX} policies, and a cluster {POLICIES_MAX}: delete some",
+            field="policy.name",
+        )
+    patterns = {policy.pattern, *(other.pattern for other in image.policies.values() if other is not known)}
+    if sum(compiled(pattern).steps for pattern in patterns) > STEPS_TOTAL_MAX:
+        raise PreconditionFailed(
+            "the patterns of all policies together are too complex: simplify or delete some", field="policy.pattern"
+        )
+    return [policy]
+
+
+def delete_policy(image: MetadataImage, policy: PolicyDeleted) -> list[PolicyDeleted]:
+    """Delete a policy. Raises NotFound."""
+    if policy.key not in image.policies:
+        kind = "operator policy" if policy.is_operator else "policy"
+        raise NotFound(f"virtual host {policy.vhost[:100]!r} has no {kind} {policy.name[:100]!r}", field="name")
+    return [policy]
+
+
+# -- matching ----------------------------------------------------------------------------------------------------------
+
+
+def matching(image: MetadataImage, prefix: str, name: str, kind: str) -> AppliedPolicy | None:
+    """Return the policies that apply to a queue or an exchange in the virtual host with this `prefix`, if any do.
+
+    `name` is the name that clients use, and `kind` is EXCHANGE or the type of the queue.
+    """
+    found: dict[bool, PolicySet] = {}
+    for policy in image.ranked_policies.get(prefix, ()):
+        if (
+            policy.is_operator not in found
+            and kind in APPLY_TO[policy.apply_to]
+            and not (policy.is_operator and kind == EXCHANGE)
+            and compiled(policy.pattern).search(name)
+            and definitions.is_applicable(definitions.decode(policy.definition), kind)
+        ):
+            found[policy.is_operator] = policy
+    return _combined(found.get(False), found.get(True)) if found else None
+
+
+@lru_cache(POLICIES_MAX)
+def _combined(policy: PolicySet | None, operator: PolicySet | None) -> AppliedPolicy:
+    names = ["" if one is None else one.name for one in (policy, operator)]
+    given = [{} if one is None else definitions.decode(one.definition) for one in (policy, operator)]
+    return AppliedPolicy(names[0], names[1], definitions.encode(definitions.with_operator_policy(*given)))

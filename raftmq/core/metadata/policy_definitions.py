@@ -1,0 +1,224 @@
+"""The keys of a policy's definition, and how they combine with a queue's own arguments and settings.
+
+The precedence is RabbitMQ's. Of two limits, the lower one applies. Otherwise the queue's own value wins, except for the
+overflow behavior of a quorum queue. Queues of SQS and gRPC clients count as quorum queues.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import lru_cache
+from types import MappingProxyType
+from typing import Any
+
+from raftmq.common.schema import AGE_MAX_MS
+from raftmq.common.virtual_hosts import sibling_name
+from raftmq.core.metadata.exchanges import ROUTING_KEY_BYTES_MAX
+from raftmq.core.metadata.validation import check_name
+from raftmq.errors import InvalidArgument
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
+
+Definition = Mapping[str, Any]
+
+EXCHANGE, CLASSIC, QUORUM = "exchange", "classic", "quorum"
+"""The kinds of things that a policy can apply to."""
+ALTERNATE_EXCHANGE, EXPIRES, OVERFLOW = "alternate-exchange", "expires", "overflow"
+DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY = "dead-letter-exchange", "dead-letter-routing-key"
+DEFAULT_EXCHANGE = "amq.default"
+"""The name of the default (nameless) exchange in settings and ACLs."""
+AT_ONCE_MS = 1_000
+"""The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
+DEFINITION_BYTES_MAX = 4_096
+_FIELD = "policy.definition"
+
+_LIMITS = {
+    "message-ttl": (0, AGE_MAX_MS),
+    EXPIRES: (1, AGE_MAX_MS),
+    "max-length": (0, 2**62),
+    "max-length-bytes": (0, 2**62),
+    "delivery-limit": (-1, QUEUE_GROUP_SETTINGS["deliveries_max"].high - 1),
+    "consumer-timeout": (0, AGE_MAX_MS),
+}
+"""The range of each limit. A negative value means no limit."""
+_OVERFLOWS = ("drop-head", "reject-publish", "reject-publish-dlx")
+_NAMES = (DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, ALTERNATE_EXCHANGE)
+SUPPORTED_KEYS = (*_LIMITS, OVERFLOW, *_NAMES)
+
+_ONLY_STREAMS = ("max-age", "stream-max-segment-size-bytes", "stream-filter-size-bytes", "initial-cluster-size")
+_ONLY_QUORUM = ("dead-letter-strategy", "max-in-memory-length", "max-in-memory-bytes", "target-group-size")
+_ONLY_CLASSIC = (
+    "ha-mode", "ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown", "ha-promote-on-failure",
+    "queue-mode", "queue-master-locator",
+)  # fmt: skip
+STORAGE_KEYS = frozenset({*_ONLY_STREAMS, *_ONLY_QUORUM, *_ONLY_CLASSIC, "queue-version", "queue-leader-locator"})
+"""Keys about where and how RabbitMQ stores a queue. They change nothing, except which queues the policy matches."""
+_UNKNOWN_TO = {
+    EXCHANGE: frozenset[str](),
+    CLASSIC: frozenset({"delivery-limit", *_ONLY_QUORUM, *_ONLY_STREAMS}),
+    QUORUM: frozenset({*_ONLY_CLASSIC, *_ONLY_STREAMS}),
+}
+
+
+# -- parsing and validation --------------------------------------------------------------------------------------------
+
+
+def normalized(text: str) -> str:
+    """Validate a definition in JSON, and return it in the form that is stored. Raises InvalidArgument."""
+    if (size := len(text.encode())) > DEFINITION_BYTES_MAX:
+        raise InvalidArgument(f"must be at most {DEFINITION_BYTES_MAX} bytes long, not {size}", field=_FIELD)
+    try:
+        definition = json.loads(text or "{}")
+        json.dumps(definition, ensure_ascii=False, allow_nan=False).encode()  # rejects NaN and unpaired surrogates
+    except (ValueError, RecursionError):
+        definition = None
+    if not isinstance(definition, dict):
+        raise InvalidArgument('must be a JSON object, such as {"max-length": 1000}', field=_FIELD)
+    for key, value in definition.items():
+        check_key(key, value)
+    if definition.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not definition.get(DEAD_LETTER_KEY):
+        raise InvalidArgument(
+            f"the default exchange must have a {DEAD_LETTER_KEY}, or publishers could send dead letters to any queue",
+            field=_FIELD,
+        )
+    return encode(definition)
+
+
+def check_key(key: str, value: object) -> None:
+    """Raise InvalidArgument unless a definition may have this key with this value."""
+    problem = ""
+    if key in _LIMITS:
+        low, high = _LIMITS[key]
+        if type(value) is not int or not low <= value <= high:
+            problem = f"must be an integer between {low} and {high}"
+    elif key == OVERFLOW:
+        if value not in _OVERFLOWS:
+            problem = f"must be one of {', '.join(_OVERFLOWS)}"
+    elif key in _NAMES:
+        if not isinstance(value, str) or len(value.encode(errors="replace")) > ROUTING_KEY_BYTES_MAX:
+            problem = f"must be a string of at most {ROUTING_KEY_BYTES_MAX} bytes"
+        elif value and key != DEAD_LETTER_KEY:
+            check_name(sibling_name("", value), _FIELD, "an exchange")
+    elif key not in STORAGE_KEYS:
+        problem = f"is not supported: a key must be one of {', '.join(SUPPORTED_KEYS)}"
+    elif not all(isinstance(one, str | int) for one in (value if isinstance(value, list) else [value])):
+        problem = "must be a string, an integer or a list of them"
+    if problem:
+        raise InvalidArgument(f"{key[:100]!r} {problem}", field=_FIELD)
+
+
+def encode(definition: Definition) -> str:
+    return json.dumps(dict(definition), sort_keys=True, ensure_ascii=False)
+
+
+@lru_cache(16_384)
+def decode(text: str) -> Definition:
+    """Parse a stored definition."""
+    return MappingProxyType(json.loads(text))
+
+
+def is_applicable(definition: Definition, kind: str) -> bool:
+    """Return False if the queue type does not know one of the keys. RabbitMQ then skips the whole policy."""
+    return _UNKNOWN_TO[kind].isdisjoint(definition)
+
+
+# -- precedence --------------------------------------------------------------------------------------------------------
+
+
+def _merged(own: Definition, given: Definition, given_wins: Callable[[str], bool]) -> dict[str, Any]:
+    merged = {**given, **own}
+    for key in (key for key in given if key in own):
+        if key in _LIMITS:
+            merged[key] = min(given[key], own[key], key=lambda limit: (limit < 0, limit))
+        elif given_wins(key):
+            merged[key] = given[key]
+    return merged
+
+
+def with_operator_policy(definition: Definition, operator: Definition) -> Definition:
+    """Merge the definitions of a policy and an operator policy, which wins except where its limit is higher."""
+    merged = _merged(definition, operator, lambda _: True)
+    if merged.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not merged[DEAD_LETTER_KEY]:
+        del merged[DEAD_LETTER_EXCHANGE]  # see ``normalized``
+    return merged
+
+
+def queue_type(arguments: Mapping[str, Any]) -> str:
+    """Return the type of a queue that an AMQP client has declared."""
+    return QUORUM if arguments.get("x-queue-type") == QUORUM else CLASSIC
+
+
+def effective_arguments(arguments: Mapping[str, Any], definition: Definition) -> dict[str, Any]:
+    """Return the ``x-`` arguments that are in force for an AMQP queue."""
+    own = {name.removeprefix("x-"): value for name, value in arguments.items()}
+    given = {key: value for key, value in definition.items() if key in SUPPORTED_KEYS and key != ALTERNATE_EXCHANGE}
+    merged = _merged(own, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
+    return {f"x-{key}": value for key, value in merged.items()}
+
+
+def effective_settings(
+    topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+) -> QueueSettings:
+    """Return the settings that are in force for a queue group of `topic`.
+
+    `arguments` are those of the AMQP queue that the group stands for, or None for any other group. They tell a value
+    that the application has chosen from a default, which a policy replaces.
+    """
+    settings = _with_length_limits(own, definition, arguments)
+    if (ttl_ms := definition.get("message-ttl")) is not None:
+        settings = replace(settings, message_ttl_ms=_lower(settings.message_ttl_ms, ttl_ms or AT_ONCE_MS))
+    if (returns_max := definition.get("delivery-limit")) is not None:
+        chosen = own.deliveries_max if arguments is None or "x-delivery-limit" in arguments else 0
+        settings = replace(settings, deliveries_max=_lower(chosen, returns_max + 1))
+        if arguments is not None and settings.deliveries_max:
+            settings = replace(settings, at_end="park")
+    return _with_dead_letters(topic, settings, definition, arguments)
+
+
+def _lower(one: int, other: int) -> int:
+    """Return the lower of two limits, where 0 means no limit."""
+    return min(one or other, other or one)
+
+
+def _with_length_limits(
+    own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+) -> QueueSettings:
+    limits = {key: definition[key] for key in ("max-length", "max-length-bytes") if key in definition}
+    settings = own
+    if 0 in limits.values() and arguments is not None:  # The AMQP listener enforces this limit with a TTL.
+        settings = replace(settings, message_ttl_ms=_lower(own.message_ttl_ms, AT_ONCE_MS))
+    elif 0 in limits.values():  # In the settings, 0 would mean no limit.
+        limits = {"max-length": 1}
+    if records := limits.get("max-length"):
+        settings = replace(settings, max_depth_records=_lower(own.max_depth_records, records))
+    if (size := limits.get("max-length-bytes")) and _lower(own.max_depth_bytes, size) == size:
+        settings = replace(settings, max_depth_bytes=size, depth_values_only=True)
+    if not settings.depth or (own.depth and OVERFLOW not in definition):
+        return settings
+    overflow = definition.get(OVERFLOW, "drop-head")
+    if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
+        overflow = arguments["x-overflow"]
+    return replace(
+        settings,
+        overflow="drop_oldest" if overflow == "drop-head" else "reject",
+        depth_counts_leased=own.depth_counts_leased and bool(own.depth),  # RabbitMQ counts only ready messages.
+    )
+
+
+def _with_dead_letters(
+    topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+) -> QueueSettings:
+    key = definition.get(DEAD_LETTER_KEY, "")
+    if own.has_dead_letters:
+        has_own_key = own.dead_letter_routing_key or "x-dead-letter-routing-key" in (arguments or ())
+        return own if has_own_key or own.dead_letter_topic else replace(own, dead_letter_routing_key=key)
+    if (exchange := definition.get(DEAD_LETTER_EXCHANGE)) is None:
+        return own
+    parking = replace(own, at_end="park", at_expiry="park", at_overflow="park", dead_letter_remove=True)
+    if exchange not in ("", DEFAULT_EXCHANGE) or arguments is not None:
+        exchange = sibling_name(topic, exchange or DEFAULT_EXCHANGE)
+        return replace(parking, dead_letter_exchange=exchange, dead_letter_routing_key=key)
+    # Only the AMQP listener has a default exchange. It would route to the queue that the key names.
+    destination = sibling_name(topic, key)
+    return own if destination == topic else replace(parking, dead_letter_topic=destination)

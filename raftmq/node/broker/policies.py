@@ -1,0 +1,72 @@
+"""The methods that set, delete and list policies."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.common.protobuf import from_message
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata import features, policies
+from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.controller.policy_rollout import PolicyRollout
+from raftmq.node.controller.proposal_batching import Decide
+from raftmq.v1 import admin_pb2
+
+
+class PolicyMethods:
+    def __init__(self, view: MetadataView, rollout: PolicyRollout) -> None:
+        self._view = view
+        self._rollout = rollout
+
+    def entries(self) -> dict[str, MethodHandler]:
+        changes = {
+            "Admin.SetPolicy": MethodHandler(self.set_policy, reads=False, target=_set_target),
+            "Admin.DeletePolicy": by_controller(self.delete_policy, name="policy"),
+        }
+        return {
+            **{name: self._view.understood(one, features.POLICIES, lambda _: True) for name, one in changes.items()},
+            "Admin.ListPolicies": MethodHandler(self.list_policies, reads=True),
+        }
+
+    async def set_policy(
+        self, request: admin_pb2.SetPolicyRequest, context: CallContext
+    ) -> admin_pb2.SetPolicyResponse:
+        policy = _policy_of(request)
+        await self._change(lambda image: policies.set_policy(image, policy, only_new=request.only_new), context)
+        return admin_pb2.SetPolicyResponse(header=self._view.controller_header())
+
+    async def delete_policy(
+        self, request: admin_pb2.DeletePolicyRequest, context: CallContext
+    ) -> admin_pb2.DeletePolicyResponse:
+        policy = PolicyDeleted(VirtualHost(request.vhost).name, request.name, request.is_operator)
+        await self._change(lambda image: policies.delete_policy(image, policy), context)
+        return admin_pb2.DeletePolicyResponse(header=self._view.controller_header())
+
+    async def _change(self, decide: Decide, context: CallContext) -> None:
+        """Commit a change, and wait for its rollout. A long rollout continues after the response."""
+        await self._view.decide(decide, context)
+        await self._rollout.wait(context.remaining_ms // 2)
+
+    async def list_policies(
+        self, request: admin_pb2.ListPoliciesRequest, context: CallContext
+    ) -> admin_pb2.ListPoliciesResponse:
+        await self._view.until_replayed(context)
+        ranked = self._view.controller.image.ranked_policies
+        found = (policy for _, some in sorted(ranked.items()) for policy in some if request.vhost in ("", policy.vhost))
+        return admin_pb2.ListPoliciesResponse(
+            header=self._view.controller_header(), policies=[admin_pb2.Policy(**asdict(policy)) for policy in found]
+        )
+
+
+def _policy_of(request: admin_pb2.SetPolicyRequest) -> PolicySet:
+    policy = from_message(PolicySet, request.policy)
+    return replace(policy, vhost=VirtualHost(policy.vhost).name, apply_to=policy.apply_to or "all")
+
+
+def _set_target(request: admin_pb2.SetPolicyRequest) -> Target:
+    policies.validated(_policy_of(request))
+    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)

@@ -1,0 +1,47 @@
+"""Adds the keys of a policy to a queue's declaration.
+
+The controller has already applied the policy to the queue group of a durable queue. The AMQP listener needs the merged
+arguments for what it enforces itself: transient queues, ``reject-publish-dlx``, limits of 0 and consumer timeouts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field, fields
+
+from raftmq.common.frozen import frozen
+from raftmq.common.virtual_hosts import prefix_of
+from raftmq.core.metadata import policies, policy_definitions
+from raftmq.core.metadata.applied_policy import AppliedPolicy
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.protocols.amqp.declarations import Declaration
+
+
+@frozen
+class EffectiveDeclaration(Declaration):
+    """A declaration whose `arguments` include those of a policy."""
+
+    declared: Declaration = field(kw_only=True)
+
+    @property
+    def original(self) -> Declaration:
+        return self.declared
+
+    @property
+    def label(self) -> str:
+        return self.declared.label
+
+
+def with_policy(declared: Declaration, policy: AppliedPolicy | None) -> Declaration:
+    """Return the declaration that is in force under `policy`, which replaces any earlier policy."""
+    original = declared.original
+    if policy is None:
+        return original
+    values = {one.name: getattr(original, one.name) for one in fields(Declaration)}
+    definition = policy_definitions.decode(policy.definition)
+    values["arguments"] = policy_definitions.effective_arguments(original.arguments, definition)
+    return EffectiveDeclaration(**values, declared=original)
+
+
+def with_matching_policy(image: MetadataImage, key: str, declared: Declaration) -> Declaration:
+    """Return the declaration that is in force for the transient queue `key`. The metadata has no record of it."""
+    return with_policy(declared, policies.matching(image, prefix_of(key), declared.name, policy_definitions.CLASSIC))

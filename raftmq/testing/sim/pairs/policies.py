@@ -1,0 +1,69 @@
+"""Sets, changes and deletes policies for the topic of a pair run, and checks that its partitions follow them.
+
+The policies reject producers at a short queue length and never drop a message, so all other properties must still hold.
+Each has its own delivery limit, which no message reaches, and by which a partition shows the policy that it follows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from raftmq.core.metadata.policy_definitions import decode
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.errors import NotFound
+from raftmq.testing.sim.pairs.context import Context
+from raftmq.testing.sim.pairs.features import DEPTH_RECORDS
+from raftmq.testing.sim.pairs.plan import TOPIC
+from raftmq.testing.sim.workload import Task, until_done
+
+CHANGES = 4
+_DELIVERY_LIMIT = 5_000
+
+
+async def set_first(context: Context, task: Task) -> None:
+    """Set the policy with the lowest priority. It exists before the topic, and is never deleted."""
+    await until_done(partial(_set, context, task, 0, _DELIVERY_LIMIT))
+
+
+async def change(context: Context, task: Task) -> None:
+    """Set, replace and delete policies with higher priorities."""
+    for _ in range(CHANGES):
+        priority = task.rng.randint(1, 2)
+        if task.rng.random() < 0.3:
+            await until_done(partial(_delete, context, task, priority))
+        else:
+            await until_done(partial(_set, context, task, priority, _DELIVERY_LIMIT + task.rng.randint(1, 1_000)))
+        await asyncio.sleep(task.rng.uniform(0, 0.1))
+
+
+async def _set(context: Context, task: Task, priority: int, delivery_limit: int) -> None:
+    definition = {"max-length": 2 * DEPTH_RECORDS, "overflow": "reject-publish", "delivery-limit": delivery_limit}
+    await task.client.policies.set(
+        f"rank-{priority}", f"^{TOPIC}$", definition, priority=priority, timeout_ms=5 * context.timeout_ms
+    )
+
+
+async def _delete(context: Context, task: Task, priority: int) -> None:
+    with suppress(NotFound):
+        await task.client.policies.delete(f"rank-{priority}", timeout_ms=5 * context.timeout_ms)
+
+
+async def unapplied(context: Context) -> str:
+    """Describe a queue group that has lost its own settings, or a partition that does not follow the top policy."""
+    image, own = context.cluster.checker.histories.metadata(), context.queue_groups()
+    policy, topic = max(image.policies.values(), key=lambda policy: policy.priority), image.topics[TOPIC]
+    wanted = decode(policy.definition)["delivery-limit"] + 1
+    for group in image.queue_groups_of(topic.topic_id):
+        if group.own_settings != own[group.name]:
+            return f"a policy has changed the own settings of queue group {group.name}"
+        for partition in topic.partitions:
+            for node in context.cluster.serving(partition.group):
+                machine = node.core.replicas.groups[partition.group].machine
+                assert isinstance(machine, PartitionMachine)
+                queue = machine.queues.groups.get(QueueId(group.id))
+                if queue is None or queue.settings.deliveries_max != wanted:
+                    return f"queue group {group.name} does not follow {policy} in partition {partition.partition}"
+                context.counts["partitions that follow a policy"] += 1
+    return ""
