@@ -70,10 +70,10 @@ from raftmq.node.controller.disk_epochs import DiskEpochs
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
+from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
-from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.controller.unused_topics import UnusedTopics
 from raftmq.node.coordinator.coordinator import Coordinator

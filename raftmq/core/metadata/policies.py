@@ -16,6 +16,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.search_patterns import SearchPattern
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import policy_definitions as definitions
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
 from raftmq.core.metadata.policy_definitions import CLASSIC, EXCHANGE, QUORUM
@@ -137,6 +138,8 @@ def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = Fals
     Raises InvalidArgument, NotFound (the virtual host does not exist), or PreconditionFailed at a limit.
     """
     policy, prefix = validated(policy), VirtualHost(policy.vhost).prefix
+    if virtual_hosts.find(image, policy.vhost) is None:
+        raise NotFound(f"there is no virtual host {policy.vhost[:100]!r}", field="policy.vhost")
     known = image.policies.get(policy.key)
     if known is not None and (only_new or known == policy):
         return []
@@ -157,7 +160,7 @@ def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = Fals
 
 def delete_policy(image: MetadataImage, policy: PolicyDeleted) -> list[PolicyDeleted]:
     """Delete a policy. Raises NotFound."""
-    if policy.key not in image.policies:
+    if policy.key not in image.policies or virtual_hosts.find(image, policy.vhost) is None:
         kind = "operator policy" if policy.is_operator else "policy"
         raise NotFound(f"virtual host {policy.vhost[:100]!r} has no {kind} {policy.name[:100]!r}", field="name")
     return [policy]

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
+from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
@@ -58,7 +59,7 @@ rejections and their dead letters keep the order of publishing."""
 
 def declared_of(topic: TopicRecord) -> Declaration:
     """Return the declaration that is in force for a durable queue, including the arguments of its policy."""
-    return with_policy(from_label(topic.settings.amqp_settings) or Declaration(topic.name), topic.policy)
+    return with_policy(from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name)), topic.policy)
 
 
 class Topic(Outbox[_Item]):

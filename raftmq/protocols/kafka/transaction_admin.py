@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from raftmq.common.ids import ProducerId
+from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
@@ -18,7 +19,6 @@ from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
 from raftmq.protocols.kafka.records import each_partition
 from raftmq.protocols.kafka.session import Response, Session
-from raftmq.common.name_patterns import TopicPattern
 from raftmq.protocols.kafka.topics import topic_code
 from raftmq.v1 import broker_pb2, transactions_pb2
 

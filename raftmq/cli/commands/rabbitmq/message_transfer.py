@@ -16,9 +16,10 @@ from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.client import NewRecord
 from raftmq.client.producer import Producer
 from raftmq.client.types import RecordReceipt
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.declarations import AT_ONCE_MS, Declaration
+from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import written_record

@@ -10,6 +10,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from raftmq.common.ids import QueueId
 from raftmq.core.metadata.policy_definitions import decode
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.errors import NotFound
