@@ -83,10 +83,11 @@ def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterabl
                 settings = definitions.effective_settings(topic.name, settings, definition, arguments)
             if settings != group.settings:
                 events.append(QueueGroupOverridden(group.id, settings))
-    for exchange in filter(None, map(image.exchanges.get, exchanges)):
-        if (policy := _policy_of_exchange(image, exchange)) != exchange.policy:
-            events.append(PolicyApplied(0, exchange.name, policy))
-    return events
+    return events + [
+        PolicyApplied(0, exchange.name, policy)
+        for exchange in filter(None, map(image.exchanges.get, exchanges))
+        if (policy := _policy_of_exchange(image, exchange)) != exchange.policy
+    ]
 
 
 def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:

@@ -90,7 +90,7 @@ class Topic(Outbox[_Item]):
         self._turn = 0
 
     def follow_policy(self, record: TopicRecord) -> None:
-        """Take over the arguments that are in force under the topic's current policy."""
+        """Use the arguments that are in force under the topic's current policy."""
         self.declared, self.policy = declared_of(record), record.policy
         self._expires_at_once = self.declared.is_immediate
         self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow

@@ -78,7 +78,7 @@ class Queue:
 
     @property
     def settings(self) -> QueueSettings:
-        """The settings behind the queue's attributes. Policies do not change attributes, so CreateQueue can be repeated."""
+        """The settings behind the attributes. Policies do not change them, so CreateQueue can be repeated."""
         return self.group.own_settings
 
     @property

@@ -9,6 +9,7 @@ from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import GroupId, NodeId, ProducerId
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
     Binding,
@@ -21,7 +22,8 @@ from raftmq.core.metadata.exchanges import (
     ExchangeRelabelled,
 )
 from raftmq.core.metadata.features import METADATA_SNAPSHOTS
-from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.core.metadata.users import (
     AccessKeyMade,
@@ -60,6 +62,11 @@ HISTORY: list[Event] = [
     QueueGroupSet(1, 1, "workers", QueueSettings(lease_ms=1234, paused=True)),
     QueueGroupSet(2, 1, "auditors", QueueSettings()),
     QueueGroupDeleted(2),
+    PolicySet("/", "short", "^ord", '{"max-length": 3}', "queues", -1, True),
+    PolicySet("/", "gone", "", "{}"),
+    PolicyDeleted("/", "gone"),
+    PolicyApplied(1, "", AppliedPolicy("short", "cap", "{}", 5, "rest")),
+    QueueGroupOverridden(1, QueueSettings(lease_ms=1234, paused=True, max_depth_records=3)),
     started(1, OperationKind.DRAIN_NODE, 1),
     events.MoveBegun(1, GroupId(1), replica(1), replica(3)),
     events.MoveBegun(1, GroupId(2), replica(1), replica(3)),
@@ -71,6 +78,7 @@ HISTORY: list[Event] = [
     replace(started(3, OperationKind.BALANCE, 0), replica=None),
     ExchangeDeclared("rest", ExchangeKind.FANOUT),
     ExchangeDeclared("events", ExchangeKind.TOPIC, "rest"),
+    PolicyApplied(0, "rest", AppliedPolicy("spare", "", "{}", 0, "events")),
     ExchangeRelabelled("events", "label"),
     BindingAdded("rest", Binding(exchange="events", headers=(BindingHeader("h", b"v"),), any=True)),
     BindingAdded("events", SECOND),

@@ -73,7 +73,7 @@ class MemoryQueue(Queue):
         self.follow_policy(declared)
 
     def follow_policy(self, declared: Declaration) -> None:
-        """Take over the arguments that are now in force. As in RabbitMQ, messages keep the TTL that they arrived with."""
+        """Use the arguments that are now in force. As in RabbitMQ, messages keep the TTL that they arrived with."""
         self.declared, given = declared, declared.arguments
         self._ttl_ms: float = given.get("x-message-ttl", inf)
         self._length_max: float = given.get("x-max-length", inf)

@@ -1,0 +1,129 @@
+"""The queues of the management API, with their message counts.
+
+Every topic with a queue group is listed once: with the counts of its AMQP clients if it has any, and otherwise with
+those of the group that has the most messages. Of the transient queues, the broker reports the 1,000 fullest, without
+their arguments and unacknowledged messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from operator import itemgetter
+
+from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, queue_type
+from raftmq.core.metadata.shared_queues import AMQP
+from raftmq.errors import Unavailable
+from raftmq.node.broker import rpc
+from raftmq.node.broker.monitoring.paging import ROWS_MAX
+from raftmq.node.net.event_loop_fairness import in_turn
+from raftmq.protocols.amqp.declarations import from_label
+from raftmq.protocols.amqp.durable_queues import declared_of
+from raftmq.server.management.listing import listed
+from raftmq.server.management.view import ClusterView, Row, only
+from raftmq.v1 import monitoring_pb2, queue_pb2
+
+COUNTS = ("messages", "messages_ready", "messages_unacknowledged")
+DOWN = "down"
+
+
+async def list_queues(view: ClusterView) -> list[Row] | Row:
+    """List the queues. A filtered page fails while one of its queues is down, because an autoscaler adds them up."""
+    found = await listed(await queue_rows(view), view.query)
+    if isinstance(found, dict) and view.query.get("name"):
+        _require_counts(found["items"])
+    return found
+
+
+async def get_queue(view: ClusterView, name: str) -> Row:
+    row = only(await queue_rows(view, name), "queue")
+    _require_counts([row])
+    return row
+
+
+def _require_counts(rows: list[Row]) -> None:
+    if any(row.get("state") == DOWN for row in rows):
+        raise Unavailable("the number of messages is unknown, because a queue has no reachable leader: try again")
+
+
+async def queue_rows(view: ClusterView, name: str = "") -> list[Row]:
+    """Return the queues that the caller may see, or only the one with this name, sorted by virtual host and name."""
+    rows = await _durable(view, view.vhost.broker_name(name) if name else "")
+    if not (name and rows):
+        request = queue_pb2.ListTemporaryQueuesRequest(name_contains=name)
+        for queue in (await view.client.call(rpc.LIST_TEMPORARY_QUEUES, request)).queues:
+            vhost = VirtualHost(queue.vhost)
+            if vhost.prefix in view.vhosts and name in ("", queue.name):
+                rows.append(_transient_row(view, vhost, queue))
+    return sorted(rows, key=itemgetter("vhost", "name"))
+
+
+async def _durable(view: ClusterView, topic: str) -> list[Row]:
+    request = monitoring_pb2.ListQueueActivityRequest(topic=topic, limit=ROWS_MAX)
+    groups: list[monitoring_pb2.QueueActivity] = []
+    silent: set[int] = set()
+    while True:
+        response = await view.client.call(rpc.LIST_QUEUE_ACTIVITY, request)
+        groups += response.queues
+        silent.update(response.silent_node_ids)
+        request.skip += ROWS_MAX
+        if request.skip >= response.total:
+            break
+    groups.sort(key=lambda group: (group.group == AMQP, _ready(group) + group.leased))
+    chosen = {group.topic: group for group in groups if prefix_of(group.topic) in view.vhosts}
+    return [
+        _durable_row(view, record, group, silent)
+        async for group in in_turn(chosen.values())
+        if (record := view.image.topics.get(group.topic)) is not None
+    ]
+
+
+def _ready(group: monitoring_pb2.QueueActivity) -> int:
+    return group.ready + group.unseen + group.waiting
+
+
+def _counts(ready: int, unacknowledged: int, consumers: int) -> Row:
+    counts = dict(zip(COUNTS, (ready + unacknowledged, ready, unacknowledged), strict=True))
+    return {"state": "running", **counts, "consumers": consumers}
+
+
+def _durable_row(
+    view: ClusterView, topic: TopicRecord, group: monitoring_pb2.QueueActivity, silent: Collection[int]
+) -> Row:
+    declared, policy = declared_of(topic).original, topic.policy
+    leaders = [view.core.local_partitions.leader_of(partition.group) for partition in topic.partitions]
+    row: Row = {
+        "name": declared.name,
+        "vhost": view.vhosts[prefix_of(topic.name)].name,
+        "type": queue_type(declared.arguments) if from_label(topic.settings.amqp_settings) else QUORUM,
+        "durable": True,
+        "auto_delete": False,
+        "exclusive": False,
+        "arguments": dict(declared.arguments),
+        "policy": (policy and policy.name) or None,
+        "operator_policy": (policy and policy.operator_name) or None,
+        "effective_policy_definition": {} if policy is None else dict(decode(policy.definition)),
+        "node": view.node_name(leaders[0][0] if leaders[0] else topic.partitions[0].replicas[0].node),
+    }
+    if any(leader is None or leader[0] in silent for leader in leaders):
+        return row | {"state": DOWN}
+    rates = {"publish_details": {"rate": group.published_per_s}, "ack_details": {"rate": group.acknowledged_per_s}}
+    # Deliveries have no rate of their own. KEDA reads it as the speed of the consumers.
+    rates["deliver_get_details"] = rates["ack_details"]
+    return row | _counts(_ready(group), group.leased, group.consumers) | {"message_stats": rates}
+
+
+def _transient_row(view: ClusterView, vhost: VirtualHost, queue: queue_pb2.TemporaryQueue) -> Row:
+    return {
+        "name": queue.name,
+        "vhost": vhost.name,
+        "type": CLASSIC,
+        "durable": False,
+        "auto_delete": queue.auto_delete,
+        "exclusive": queue.exclusive,
+        "arguments": {},
+        "node": view.node_name(queue.node_id),
+        "message_bytes_ready": queue.ready_bytes,
+        **_counts(queue.ready, 0, queue.consumers),
+    }

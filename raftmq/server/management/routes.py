@@ -1,0 +1,167 @@
+"""Maps the paths of RabbitMQ's management API to their handlers, and authenticates each request.
+
+A request is authenticated like any other on the HTTP port, and calls the broker as its user. Like /metrics and unlike
+the console's API, this one accepts any host name, because tools in Kubernetes use the name of a service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
+from raftmq.errors import NotFound, NotReady, RaftmqError
+from raftmq.node.broker import rpc
+from raftmq.protocols.context import ClientContext
+from raftmq.server.console.gateway import JSON, STATUS
+from raftmq.server.management import queues, status, topology
+from raftmq.server.management.listing import encoded, listed, with_columns
+from raftmq.server.management.view import ApiError, ClusterView, Row, only
+from raftmq.server.observe.authentication import caller_of
+from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
+from raftmq.server.observe.node_components import NodeParts
+from raftmq.v1 import admin_pb2
+
+Rows = Callable[[ClusterView], Awaitable[list[Row]]]
+Handler = Callable[..., Awaitable[object]]
+"""A function of a `ClusterView` and the names in the path."""
+
+_ERRORS = {400: "bad_request", 401: "not_authorized", 403: "not_authorized", 404: "Object Not Found"}
+
+
+def _matching(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], **fixed: str) -> list[Row]:
+    wanted = {field: "" if name == DEFAULT_EXCHANGE else name for field, name in zip(fields, names, strict=True)}
+    return [row for row in rows if all(row[field] == value for field, value in (wanted | fixed).items())]
+
+
+def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
+    """Return a handler that lists the rows whose `fields` equal the names in the path, and that have `fixed`."""
+
+    async def handle(view: ClusterView, *names: str) -> object:
+        return await listed(_matching(await rows(view), fields, names, **fixed), view.query)
+
+    return handle
+
+
+def _one(rows: Rows, kind: str) -> Handler:
+    async def handle(view: ClusterView, *names: str) -> object:
+        return only(_matching(await rows(view), ("name",) * len(names), names), kind)
+
+    return handle
+
+
+async def _cluster_name(view: ClusterView) -> Row:
+    return {"name": view.parts.config.cluster.cluster}
+
+
+async def _who_am_i(view: ClusterView) -> Row:
+    return {"name": view.client.caller.name, "tags": []}
+
+
+_BINDINGS = topology.binding_rows
+_LISTS: Mapping[str, Handler] = {
+    "queues": queues.list_queues,
+    "exchanges": _list(topology.exchange_rows),
+    "bindings": _list(_BINDINGS),
+    "policies": _list(topology.policy_rows),
+    "operator-policies": _list(partial(topology.policy_rows, is_operator=True)),
+    "definitions": topology.definitions,
+}
+ROUTES: Mapping[str, Handler] = {
+    **_LISTS,
+    **{f"{path}/VHOST": handler for path, handler in _LISTS.items()},
+    "overview": status.overview,
+    "cluster-name": _cluster_name,
+    "whoami": _who_am_i,
+    "nodes": _list(status.node_rows),
+    "vhosts": _list(status.vhost_rows),
+    "vhosts/VHOST": _one(status.vhost_rows, "virtual host"),
+    "connections": _list(status.connection_rows),
+    "connections/NAME": _one(status.connection_rows, "connection"),
+    "vhosts/VHOST/connections": _list(status.connection_rows),
+    "queues/VHOST/NAME": queues.get_queue,
+    "queues/VHOST/NAME/bindings": _list(_BINDINGS, "destination", destination_type="queue"),
+    "exchanges/VHOST/NAME": _one(topology.exchange_rows, "exchange"),
+    "exchanges/VHOST/NAME/bindings/source": _list(_BINDINGS, "source"),
+    "exchanges/VHOST/NAME/bindings/destination": _list(_BINDINGS, "destination", destination_type="exchange"),
+    "bindings/VHOST/e/NAME/q/NAME": _list(_BINDINGS, "source", "destination", destination_type="queue"),
+    "bindings/VHOST/e/NAME/e/NAME": _list(_BINDINGS, "source", "destination", destination_type="exchange"),
+    "policies/VHOST/NAME": _one(topology.policy_rows, "policy"),
+    "aliveness-test/VHOST": status.aliveness,
+    "healthchecks/node": status.readiness,
+    "health/checks/virtual-hosts": status.readiness,
+    "health/checks/is-in-service": status.readiness,
+    "health/checks/ready-to-serve-clients": status.readiness,
+    "health/checks/alarms": status.alarms,
+    "health/checks/local-alarms": partial(status.alarms, is_local=True),
+    "health/checks/node-is-quorum-critical": status.quorum_critical,
+    "health/checks/port-listener/NAME": status.listener,
+    "health/checks/protocol-listener/NAME": status.listener,
+}
+"""The handlers by their path below /api. VHOST and NAME stand for one percent-encoded segment."""
+
+
+class ManagementApi:
+    """Serves the management API on one node."""
+
+    def __init__(self, parts: NodeParts) -> None:
+        self._parts = parts
+
+    def add_routes(self, routes: web.UrlDispatcher) -> None:
+        for first in dict.fromkeys(path.partition("/")[0] for path in ROUTES):
+            routes.add_route("*", f"/api/{first}", self._respond)
+            routes.add_route("*", f"/api/{first}/{{rest:.*}}", self._respond)
+
+    async def _respond(self, request: web.Request) -> web.Response:
+        headers = {**NO_STORE, "X-Content-Type-Options": "nosniff"}
+        try:
+            code, body = 200, await self._result(request)
+        except ApiError as error:
+            code, body = error.status, error.body
+        except RaftmqError as error:
+            code = STATUS.get(error.code, 500)
+            body = {"error": _ERRORS.get(code, error.reason.lower()), "reason": str(error)}
+        if code == HTTPStatus.UNAUTHORIZED:
+            headers["WWW-Authenticate"] = ASK_TO_SIGN_IN
+        elif code == HTTPStatus.METHOD_NOT_ALLOWED:
+            headers["Allow"] = "GET, HEAD"
+        return web.Response(status=code, text=await encoded(body), content_type=JSON, headers=headers)
+
+    async def _result(self, request: web.Request) -> object:
+        if request.method not in ("GET", "HEAD"):
+            raise ApiError(405, error="method_not_allowed", reason="the method must be GET: this API is read-only")
+        view = await self._view(request)
+        segments = [unquote(one) for one in request.rel_url.raw_path.strip("/").split("/")[1:] if one]
+        for path, handler in ROUTES.items():
+            words = path.split("/")
+            pairs = list(zip(words, segments, strict=False))
+            if len(words) == len(segments) and all(word in (given, "VHOST", "NAME") for word, given in pairs):
+                if "VHOST" in words:
+                    view = _within(view, segments[words.index("VHOST")])
+                result = await handler(view, *(given for word, given in pairs if word == "NAME"))
+                return with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
+        raise NotFound("raftmq does not support this path of the management API")
+
+    async def _view(self, request: web.Request) -> ClusterView:
+        """Authenticate the request. Listing the virtual hosts also rejects a caller who has not logged in."""
+        parts, core = self._parts, self._parts.node_core
+        if core is None or not parts.is_serving:
+            raise NotReady("this node is still starting: try again in a moment")
+        client = ClientContext(core.dispatcher, parts.counts, request.remote or "", await caller_of(request, parts))
+        usable = await client.call(rpc.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
+        vhosts = {one.prefix: VirtualHost(one.name) for one in usable.virtual_hosts}
+        return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)
+
+
+def _within(view: ClusterView, name: str) -> ClusterView:
+    """Narrow the view to one virtual host. Raises NotFound, also if the caller may not use it."""
+    vhost = VirtualHost(name)
+    if view.vhosts.get(vhost.prefix) != vhost:
+        raise NotFound(f"there is no virtual host {name[:100]!r}")
+    return replace(view, vhosts={vhost.prefix: vhost})

@@ -1,0 +1,168 @@
+"""The exchanges, bindings, policies and definitions of the management API. Bindings of transient queues are omitted."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from operator import itemgetter
+from urllib.parse import quote_plus
+
+from raftmq.common.auth.rules import Resource
+from raftmq.common.virtual_hosts import prefix_of
+from raftmq.core.metadata.exchanges import SNS, Binding
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.queue_groups import find
+from raftmq.core.metadata.shared_queues import AMQP
+from raftmq.node.broker import rpc
+from raftmq.node.net.event_loop_fairness import in_turn
+from raftmq.protocols.amqp import fields
+from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of
+from raftmq.protocols.amqp.durable_queues import declared_of
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.server.management.view import ClusterView, Row
+from raftmq.v1 import admin_pb2
+from raftmq.version import __version__
+
+PRODUCT = {"product_name": "raftmq", "product_version": __version__}
+
+
+def _is_visible(view: ClusterView, resource: Resource, key: str) -> bool:
+    return prefix_of(key) in view.vhosts and view.client.sees(resource, key)
+
+
+async def _amqp_queues(view: ClusterView) -> list[TopicRecord]:
+    return [
+        topic
+        async for key, topic in in_turn(sorted(view.image.topics.items()))
+        if find(view.image, topic.topic_id, AMQP) is not None and _is_visible(view, Resource.TOPIC, key)
+    ]
+
+
+async def exchange_rows(view: ClusterView) -> list[Row]:
+    """Return the exchanges, including the built-in ones, which the cluster creates only with their first binding."""
+    rows = {
+        (vhost.name, name): _exchange_row(vhost.name, Declaration(name, type=kind))
+        async for vhost in in_turn(view.vhosts.values())
+        for name, kind in {"": "direct", **BUILT_IN}.items()
+    }
+    async for key, exchange in in_turn(view.image.exchanges.items()):
+        if _is_visible(view, Resource.EXCHANGE, key):
+            row = _exchange_row(view.vhosts[prefix_of(key)].name, exchange_of(exchange))
+            if exchange.alternate:
+                row["arguments"]["alternate-exchange"] = exchange_of(view.image.exchanges[exchange.alternate]).name
+            if exchange.policy is not None:
+                row["policy"] = exchange.policy.name
+            rows[row["vhost"], row["name"]] = row
+    return sorted(rows.values(), key=itemgetter("vhost", "name"))
+
+
+def _exchange_row(vhost: str, declared: Declaration) -> Row:
+    flags = {name: getattr(declared, name) for name in ("name", "type", "durable", "auto_delete", "internal")}
+    return {"vhost": vhost, **flags, "arguments": dict(declared.arguments)}
+
+
+async def binding_rows(view: ClusterView) -> list[Row]:
+    """Return the bindings whose source and destination the caller may see, first those of the default exchange."""
+    image, rows = view.image, list[Row]()
+    async for topic in in_turn(await _amqp_queues(view)):
+        name = declared_of(topic).name
+        rows.append(_binding_row(view.vhosts[prefix_of(topic.name)].name, "", name, Binding(name, routing_key=name)))
+    async for key, exchange in in_turn(sorted(image.exchanges.items())):
+        if not _is_visible(view, Resource.EXCHANGE, key):
+            continue
+        vhost, source = view.vhosts[prefix_of(key)].name, exchange_of(exchange).name
+        async for binding in in_turn(exchange.bindings):
+            if binding.label.startswith(SNS):
+                continue  # RabbitMQ's format cannot express its filter
+            if binding.topic and _is_visible(view, Resource.TOPIC, binding.topic):
+                rows.append(_binding_row(vhost, source, declared_of(image.topics[binding.topic]).name, binding))
+            elif binding.exchange and _is_visible(view, Resource.EXCHANGE, binding.exchange):
+                rows.append(_binding_row(vhost, source, exchange_of(image.exchanges[binding.exchange]).name, binding))
+    return rows
+
+
+def _binding_row(vhost: str, source: str, destination: str, binding: Binding) -> Row:
+    key, arguments = _as_bound(binding)
+    return {
+        "source": source,
+        "vhost": vhost,
+        "destination": destination,
+        "destination_type": "queue" if binding.topic else "exchange",
+        "routing_key": key,
+        "arguments": arguments,
+        "properties_key": quote_plus(key, errors="replace") or "~",
+    }
+
+
+def _as_bound(binding: Binding) -> tuple[str, Row]:
+    """Return the routing key and arguments from which ``declarations.binding_of`` builds this binding."""
+    key, arguments = binding.routing_key, Row()
+    with suppress(ValueError, TypeError, AttributeError, RecursionError):  # users can write any label
+        label = json.loads(binding.label or "{}")
+        key, arguments = str(label.get("key", key)), {**label.get("arguments", {})}
+    if binding.headers:
+        headers = {name: _header_value(value) for name, value in binding.headers if name != "x-match"}
+        with_x = "-with-x" if any(name.startswith("x-") for name in headers) else ""
+        arguments |= headers | {"x-match": ("any" if binding.any else "all") + with_x}
+    return key, arguments
+
+
+def _header_value(value: bytes) -> object:
+    """Reverse ``declarations.comparable``. RabbitMQ exports a header without a value as "undefined"."""
+    if value.startswith(b"\0"):
+        with suppress(AmqpError, ValueError, LookupError):
+            return fields.value_of(value[1:]) if value[1:] else ""
+    return value.decode(errors="replace") or "undefined"
+
+
+async def policy_rows(view: ClusterView, *, is_operator: bool = False) -> list[Row]:
+    names = {vhost.name for vhost in view.vhosts.values()}
+    return [
+        {
+            "vhost": policy.vhost,
+            "name": policy.name,
+            "pattern": policy.pattern,
+            "apply-to": policy.apply_to,
+            "definition": json.loads(policy.definition),
+            "priority": policy.priority,
+        }
+        for policy in (await view.client.call(rpc.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies
+        if policy.vhost in names and policy.is_operator == is_operator
+    ]
+
+
+async def definitions(view: ClusterView) -> Row:
+    """Export the durable AMQP queues, exchanges, bindings and policies in RabbitMQ's format.
+
+    Users are left out entirely. An import of users without their password hashes would lock them out.
+    """
+    operator_policies = [
+        {"vhost": row.pop("vhost"), "component": "operator_policy", "name": row.pop("name"), "value": row}
+        for row in await policy_rows(view, is_operator=True)
+    ]
+    queues = [
+        {
+            "name": (declared := declared_of(topic).original).name,
+            "vhost": view.vhosts[prefix_of(topic.name)].name,
+            "durable": True,
+            "auto_delete": False,
+            "arguments": dict(declared.arguments),
+        }
+        async for topic in in_turn(await _amqp_queues(view))
+    ]
+    bindings = [row for row in await binding_rows(view) if row["source"]]
+    for row in bindings:
+        del row["properties_key"]
+    exchanges = [row for row in await exchange_rows(view) if row["name"] not in ("", *BUILT_IN)]
+    for row in exchanges:
+        row.pop("policy", None)
+    return {
+        **PRODUCT,
+        **{name: [] for name in ("users", "permissions", "topic_permissions", "global_parameters")},
+        "vhosts": [{"name": vhost.name} for vhost in view.vhosts.values()],
+        "parameters": operator_policies,
+        "policies": await policy_rows(view),
+        "queues": queues,
+        "exchanges": exchanges,
+        "bindings": bindings,
+    }

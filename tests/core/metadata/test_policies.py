@@ -1,0 +1,154 @@
+"""Which policy applies to a queue, and how it combines with the queue's own arguments."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.virtual_hosts import DEFAULT_VHOST
+from raftmq.core.metadata import features, policies
+from raftmq.core.metadata.events import TopicAltered
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching, set_policy
+from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
+from raftmq.core.metadata.policy_effects import updates
+from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
+from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.node.broker.queues.groups import settings_to_proto
+from raftmq.node.broker.security import destructive_requests
+from raftmq.protocols.amqp.declarations import Declaration, group_settings
+from raftmq.settings import QueueSettings, TopicSettings
+from raftmq.v1 import admin_pb2, queue_pb2
+from tests.support.metadata.decisions import replayed
+from tests.support.metadata.image import created, image_of
+
+QUORUM = {"x-queue-type": "quorum"}
+
+
+def policy(name: str, pattern: str, definition: dict[str, Any], **more: Any) -> PolicySet:
+    return PolicySet("/", name, pattern, json.dumps(definition), **more)
+
+
+def test_the_highest_applicable_priority_wins_and_an_operator_policy_adds_to_it() -> None:
+    image = image_of(
+        policy("low", "", {"max-length": 9, "message-ttl": 5}),
+        policy("exempt", "^audit", {}, priority=9),
+        policy("poison", "^work", {"delivery-limit": 3}, priority=2),
+        policy("mirrored", "^work", {"ha-mode": "all"}, priority=3, apply_to="exchanges"),
+        policy("cap", "work", {"max-length": 4, "message-ttl": 7}, is_operator=True),
+    )
+    found = {
+        (name, kind): (applied.name, json.loads(applied.definition))
+        for name, kind in (("work", "classic"), ("work", "quorum"), ("work", "exchange"), ("audit", "classic"))
+        if (applied := matching(image, "", name, kind))
+    }
+    assert found == {
+        ("work", "classic"): ("low", {"max-length": 4, "message-ttl": 5}),
+        ("work", "quorum"): ("poison", {"delivery-limit": 3, "max-length": 4, "message-ttl": 7}),
+        ("work", "exchange"): ("mirrored", {"ha-mode": "all"}),
+        ("audit", "classic"): ("exempt", {}),
+    }
+    assert matching(image, "live~", "work", "classic") is None
+
+
+@pytest.mark.parametrize(
+    "own, given, expected",
+    [
+        ({"x-max-length": 5}, {"max-length": 9}, 5),
+        ({"x-message-ttl": 9}, {"message-ttl": 5}, 5),
+        ({"x-delivery-limit": -1}, {"delivery-limit": 5}, 5),
+        ({"x-dead-letter-exchange": "own"}, {"dead-letter-exchange": "given"}, "own"),
+        ({"x-overflow": "drop-head"}, {"overflow": "reject-publish"}, "drop-head"),
+        ({"x-overflow": "drop-head", **QUORUM}, {"overflow": "reject-publish"}, "reject-publish"),
+    ],
+)
+def test_precedence_is_that_of_rabbitmq(own: dict[str, Any], given: dict[str, Any], expected: object) -> None:
+    assert effective_arguments(own, given)[f"x-{next(iter(given))}"] == expected
+
+
+def test_a_queue_under_a_policy_has_the_settings_of_one_declared_with_the_merged_arguments() -> None:
+    def definitions(*choices: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return [{key: value for part in parts for key, value in part.items()} for parts in product(*choices)]
+
+    lengths = definitions(
+        [{}, {"max-length": 5}, {"max-length": 9}, {"max-length-bytes": 7}],
+        [{}, {"overflow": "drop-head"}, {"overflow": "reject-publish"}],
+    )
+    others = definitions(
+        [{}, {"message-ttl": 0}, {"message-ttl": 5_000}],
+        [{}, {"delivery-limit": -1}, {"delivery-limit": 50}],
+        [{}, {"dead-letter-exchange": "a"}, {"dead-letter-exchange": "", "dead-letter-routing-key": "b"}],
+    )
+    for own, given, kind in (*product(lengths, lengths, ({}, QUORUM)), *product(others, others, [QUORUM])):
+        arguments = {f"x-{key}": value for key, value in own.items()} | kind
+        settings = effective_settings(
+            "q", group_settings(Declaration("q", arguments=arguments), DEFAULT_VHOST), given, arguments
+        )
+        merged = Declaration("q", arguments=effective_arguments(arguments, given))
+        check_settings(settings)
+        expected = group_settings(merged, DEFAULT_VHOST)
+        assert replace(settings, at_end=expected.at_end) == expected, (own, given, kind)
+        assert settings.at_end in ("park", expected.at_end)
+
+
+def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> MetadataImage:
+    image = image_of(
+        *given,
+        created(1, "q", 1),
+        TopicAltered(1, TopicSettings(amqp_settings=label)),
+        QueueGroupSet(1, 1, "amqp", QueueSettings(retention="delete_on_ack")),
+    )
+    return replayed(image, updates(image, ["q"]))
+
+
+def test_a_forged_name_in_the_label_does_not_choose_the_policy() -> None:
+    image = queue_under(policy("other", "^other$", {"message-ttl": 1}), label=Declaration("other").label)
+    assert image.topics["q"].policy is None
+
+
+def test_a_policy_lets_nobody_remove_messages_without_the_delete_permission() -> None:
+    image = queue_under(
+        policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
+    )
+    as_own = queue_pb2.SetGroupRequest(topic="q", group="amqp", settings=settings_to_proto(image.queue_groups[1].settings))
+    assert not destructive_requests.sets_no_removal(as_own, ANONYMOUS, image)
+    relabel = admin_pb2.AlterTopicRequest(name="q", amqp_settings=Declaration("q", arguments=QUORUM).label)
+    assert not destructive_requests.alters_no_retention(relabel, ANONYMOUS, image)
+
+
+@pytest.mark.parametrize(
+    "definition, cause",
+    [
+        ({"dead-letter-exchange": ""}, "any queue"),
+        ({"dead-letter-exchange": "amq.default", "dead-letter-routing-key": ""}, "any queue"),
+        ({"dead-letter-exchange": "__private"}, "reserved"),
+        ({"max-length": True}, "integer"),
+        ({"overflow": []}, "one of"),
+        ({"federation-upstream-set": "all"}, "not supported"),
+    ],
+)
+def test_invalid_definitions_are_rejected(definition: dict[str, Any], cause: str) -> None:
+    with pytest.raises(InvalidArgument, match=cause):
+        set_policy(MetadataImage(), policy("p", "", definition))
+
+
+@pytest.mark.parametrize("limit, value", [("VHOST_POLICIES_MAX", 1), ("STEPS_TOTAL_MAX", 400)])
+def test_limits_reject_another_policy_but_not_a_replacement(
+    monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(policies, limit, value)
+    image = image_of(policy("one", r"^work\.", {}))
+    assert set_policy(image, policy("one", r"^jobs\.", {}))
+    with pytest.raises(PreconditionFailed):
+        set_policy(image, policy("two", r"^jobs\.", {}))
+
+
+def test_policy_events_wait_for_their_cluster_version() -> None:
+    given = policy("ttl", "", {"message-ttl": 5})
+    events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
+    assert [features.needed_for(event) for event in events] == [features.POLICIES] * 4
