@@ -171,19 +171,26 @@ class Node:
         """Read the definitions file, if there is one, and return the function that applies it. Raises ConfigError."""
         if (file := self._config.cluster.definitions) is None:
             return None
-        from raftmq.server.definitions.resources import load_resources
+        from raftmq.server.definitions.rabbitmq_resources import load_any_format
         from raftmq.server.definitions.startup import apply_at_start
 
-        return partial(apply_at_start, resources=load_resources(file))
+        permissions = self._config.cluster.permissions
+        administrators = ["admin"] if permissions is None else permissions.administrators  # as 'raftmq init' names it
+        resources = load_any_format(
+            file, administrators, lambda what: _log.warning("definition skipped or changed", detail=what)
+        )
+        return partial(apply_at_start, resources=resources)
 
     def _listeners_with(self, key: str) -> list[ClientListener]:
         return [listener for listener in self._client_listeners if key in listener.ports]
 
     async def _serve_pages(self) -> None:
         """Open the HTTP ports. Raises OSError."""
+        has_amqp = any(node.has_port("amqp_port") for node in self._config.cluster.nodes)
+        management = self._management_api if has_amqp else None
         for listener in self._listeners_with("http_port"):
             console = self._console if listener.serves_console else None
-            pages = HttpPort(self._observed, console, self._plain_text, listener)
+            pages = HttpPort(self._observed, console, self._plain_text, listener, management)
             await pages.start()
             self._renewable.append(pages)
             self._closers.push_async_callback(pages.close)
@@ -259,6 +266,11 @@ class Node:
         from raftmq.server.console.pages import Console
 
         return Console(self._observed).add_routes
+
+    def _management_api(self) -> AddRoutes:
+        from raftmq.server.management.routes import ManagementApi
+
+        return ManagementApi(self._observed).add_routes
 
     def _waiting(self, reason: str) -> None:
         self._observed.waiting = reason

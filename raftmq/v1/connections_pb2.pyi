@@ -141,6 +141,7 @@ class Connection(_message.Message):
     OLDEST_UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     CONSUMER_COUNT_FIELD_NUMBER: _builtins.int
+    VHOST_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """An id that is never reused, such as "2-1-17"."""
     node_id: _builtins.int
@@ -163,6 +164,8 @@ class Connection(_message.Message):
     """The total over all consumers."""
     consumer_count: _builtins.int
     """The number of consumers, including those that are not listed."""
+    vhost: _builtins.str
+    """The virtual host of an AMQP connection. It is empty for other protocols."""
     @_builtins.property
     def connected_for(self) -> _duration_pb2.Duration: ...
     @_builtins.property
@@ -196,10 +199,11 @@ class Connection(_message.Message):
         oldest_unacknowledged: _duration_pb2.Duration | None = ...,
         consumers: _abc.Iterable[Global___Consumer] | None = ...,
         consumer_count: _builtins.int = ...,
+        vhost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["connected_for", b"connected_for", "idle_for", b"idle_for", "oldest_unacknowledged", b"oldest_unacknowledged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,11 +17,11 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
 from raftmq.cli.commands.rabbitmq.importing import carry_out
-from raftmq.cli.commands.rabbitmq.plan import plan_of
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
+from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.plan import plan_of
 from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
 from tests.protocols.amqp.client import Client, connected, until
@@ -81,7 +81,10 @@ async def test_an_import_makes_what_the_port_would(cluster: LocalCluster, comman
             await admin.admin.delete_topic(topic.name)
         for exchange in await admin.exchanges.list():
             await admin.exchanges.delete(exchange.name, force=True)
-    plain, counts = SHOP | {"policies": []}, {"queues": 3, "exchanges": 4, "bindings": 5, "users": 0, "acls": 0}
+    plain, counts = (
+        SHOP | {"policies": []},
+        {"queues": 3, "exchanges": 4, "bindings": 5, "users": 0, "acls": 0, "policies": 0},
+    )
     assert (await imported(command, plain, "--vhost", "/", "--dry-run"))["made"] == counts | {"vhosts": 0}
     assert await everything(cluster) == ({}, {}, set())
     assert (await imported(command, plain, "--vhost", "/"))["made"] == counts | {"vhosts": 0}
@@ -93,6 +96,8 @@ async def test_an_import_makes_what_the_port_would(cluster: LocalCluster, comman
 async def test_policies_act_and_programs_declare_as_before(cluster: LocalCluster, command: Command) -> None:
     said = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
     assert "  queues: rückruf\n    they are temporary" in said.out
+    listed = json.loads((await command("policy", "list", "--json")).out)
+    assert {one["name"] for one in listed} == {one["name"] for one in SHOP["policies"]}
     before = await everything(cluster)
     async with connected(cluster, 2) as client:
         await declare_shop(client)
@@ -108,13 +113,14 @@ async def test_what_is_there_gets_its_policy_or_is_named(cluster: LocalCluster, 
     async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
         await client.declare("orders", x_delivery_limit=3)
         await client.declare("sizes@home", x_max_priority=2)
-        await admin.admin.create_topic("dead", partitions=1)
+        await admin.admin.create_topic("dead", partitions=1, queue_groups={"workers": raftmq.QueueSettings()})
         await admin.queues.alter_group("orders", "amqp", drain_per_s=7)
         definitions = SHOP | {"policies": [*SHOP["policies"], policy("brief", "dead", {"expires": 1})]}
         told = await imported(command, definitions, code=REFUSED)
         assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [(["sizes@home"], True)]
         assert {"by-size -> sizes@home", "for dead"} <= {name for one in told["left_out"] for name in one["names"]}
-        assert (told["altered"]["queues"], told["made"]["bindings"]) == (1, 4)
+        assert (told["altered"]["queues"], told["made"]["bindings"], told["made"]["policies"]) == (1, 4, 0)
+        assert any("would also change dead" in one["why"] for one in told["changed"])
         settings = (await admin.queues.describe_group("orders", "amqp"))[0].settings
         assert (settings.dead_letter_exchange, settings.drain_per_s) == ("graveyard", 7)
         unused = {topic.name: topic.unused_ms for topic in await admin.admin.list_topics()}

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +13,7 @@ from raftmq.config import load
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import dialled, rejection
 from tests.rabbitmq.exports import exchange, permission, queue, user
+from tests.support.cli.subprocesses import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -36,15 +35,6 @@ EXPORT = {
     "queues": [queue("orders"), queue("orders", vhost="live")],
     "exchanges": [exchange("events", "fanout") | {"vhost": "live"}],
 }  # fmt: skip
-
-
-async def run(folder: Path, *arguments: str) -> str:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "raftmq", *arguments, cwd=folder, stdout=asyncio.subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    assert process.returncode == 0
-    return out.decode()
 
 
 async def test_users_log_in_with_their_passwords_and_keep_their_limits(tmp_path: Path) -> None:

@@ -10,9 +10,6 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
-from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
@@ -25,6 +22,9 @@ from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.node.broker.security.authorizer import Authorizer, full_name
 from raftmq.protocols.amqp import permissions
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
 from raftmq.v1 import exchanges_pb2
 from tests.rabbitmq.exports import exchange, permission, queue, user
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.commands.rabbitmq.amqp_consumer import Address
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
-from raftmq.cli.commands.rabbitmq.plan import Plan, Remarks, plan_of
+from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.plan import Plan, Remarks, plan_of
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, policy, queue
 
 QUORUM = {"x-queue-type": "quorum"}
@@ -85,8 +85,8 @@ def test_all_that_is_left_out_is_named() -> None:
         ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode='lazy' of odd"), ("arguments", "x-what=2 of in"),
         ("arguments", "x-max-length=-1 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
         ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
-        ("bindings", f"in -> odd ({'a.' * 200})"), ("keys of policies", "ha-mode='all' of ha"),
-        ("keys of policies", "federation-upstream='up' of ha"), ("policies", "idle"), ("policies", "posix"),
+        ("bindings", f"in -> odd ({'a.' * 200})"),
+        ("keys of policies", "federation-upstream='up' of ha"), ("policies", "posix"),
         ("shovel parameters", "dig"),
     }  # fmt: skip
     assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish-dlx"}

@@ -133,6 +133,7 @@ class ConnectionService:
             id=self._id(activity),
             node_id=self._view.controller.node_id,
             protocol=activity.protocol,
+            vhost=activity.vhost,
             address=activity.address,
             user=_text(user),
             client_name=_text(client_name[:CLIENT_NAME_MAX]),
@@ -180,6 +181,7 @@ class ConnectionService:
             "connection closed by an operator",
             connection=request.id,
             protocol=activity.protocol,
+            vhost=activity.vhost,
             address=activity.address,
             operator=context.caller.name,
         )

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
         AlterTopicResponse,
         CreateTopicRequest,
         CreateTopicResponse,
+        CreateVirtualHostRequest,
+        CreateVirtualHostResponse,
         DeletePolicyRequest,
         DeletePolicyResponse,
         DeleteRecordsRequest,
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
         ListPoliciesResponse,
         ListTopicsRequest,
         ListTopicsResponse,
+        ListVirtualHostsRequest,
+        ListVirtualHostsResponse,
         SetPolicyRequest,
         SetPolicyResponse,
     )
@@ -74,6 +78,7 @@ if TYPE_CHECKING:
         TransferLeaderRequest,
         TransferLeaderResponse,
     )
+    from raftmq.v1.connections_pb2 import ListConnectionsRequest, ListConnectionsResponse
     from raftmq.v1.exchanges_pb2 import (
         BindRequest,
         BindResponse,
@@ -108,7 +113,12 @@ if TYPE_CHECKING:
         ResetOffsetsRequest,
         ResetOffsetsResponse,
     )
-    from raftmq.v1.monitoring_pb2 import CountDeadLettersRequest, CountDeadLettersResponse
+    from raftmq.v1.monitoring_pb2 import (
+        CountDeadLettersRequest,
+        CountDeadLettersResponse,
+        ListQueueActivityRequest,
+        ListQueueActivityResponse,
+    )
     from raftmq.v1.queue_pb2 import (
         AckRequest,
         AckResponse,
@@ -122,6 +132,8 @@ if TYPE_CHECKING:
         ExtendResponse,
         ListGroupsRequest,
         ListGroupsResponse,
+        ListTemporaryQueuesRequest,
+        ListTemporaryQueuesResponse,
         MoveBackRequest,
         MoveBackResponse,
         ParkRequest,
@@ -188,6 +200,10 @@ DELETE_TOPIC: Rpc[DeleteTopicRequest, DeleteTopicResponse] = Rpc("/raftmq.v1.Adm
 LIST_TOPICS: Rpc[ListTopicsRequest, ListTopicsResponse] = Rpc("/raftmq.v1.Admin/ListTopics")
 DESCRIBE_TOPIC: Rpc[DescribeTopicRequest, DescribeTopicResponse] = Rpc("/raftmq.v1.Admin/DescribeTopic")
 DELETE_RECORDS: Rpc[DeleteRecordsRequest, DeleteRecordsResponse] = Rpc("/raftmq.v1.Admin/DeleteRecords")
+CREATE_VIRTUAL_HOST: Rpc[CreateVirtualHostRequest, CreateVirtualHostResponse] = Rpc(
+    "/raftmq.v1.Admin/CreateVirtualHost"
+)
+LIST_VIRTUAL_HOSTS: Rpc[ListVirtualHostsRequest, ListVirtualHostsResponse] = Rpc("/raftmq.v1.Admin/ListVirtualHosts")
 SET_POLICY: Rpc[SetPolicyRequest, SetPolicyResponse] = Rpc("/raftmq.v1.Admin/SetPolicy")
 DELETE_POLICY: Rpc[DeletePolicyRequest, DeletePolicyResponse] = Rpc("/raftmq.v1.Admin/DeletePolicy")
 LIST_POLICIES: Rpc[ListPoliciesRequest, ListPoliciesResponse] = Rpc("/raftmq.v1.Admin/ListPolicies")
@@ -218,6 +234,9 @@ EXTEND: Rpc[ExtendRequest, ExtendResponse] = Rpc("/raftmq.v1.Queue/Extend")
 SET_GROUP: Rpc[SetGroupRequest, SetGroupResponse] = Rpc("/raftmq.v1.Queue/SetGroup")
 DELETE_GROUP: Rpc[DeleteGroupRequest, DeleteGroupResponse] = Rpc("/raftmq.v1.Queue/DeleteGroup")
 LIST_GROUPS: Rpc[ListGroupsRequest, ListGroupsResponse] = Rpc("/raftmq.v1.Queue/ListGroups")
+LIST_TEMPORARY_QUEUES: Rpc[ListTemporaryQueuesRequest, ListTemporaryQueuesResponse] = Rpc(
+    "/raftmq.v1.Queue/ListTemporaryQueues"
+)
 DESCRIBE_GROUP: Rpc[DescribeGroupRequest, DescribeGroupResponse] = Rpc("/raftmq.v1.Queue/DescribeGroup")
 REDRIVE: Rpc[RedriveRequest, RedriveResponse] = Rpc("/raftmq.v1.Queue/Redrive")
 DROP_PARKED: Rpc[DropParkedRequest, DropParkedResponse] = Rpc("/raftmq.v1.Queue/DropParked")
@@ -247,6 +266,10 @@ LIST_USERS: Rpc[ListUsersRequest, ListUsersResponse] = Rpc("/raftmq.v1.Access/Li
 ADD_RULES: Rpc[AddRulesRequest, AddRulesResponse] = Rpc("/raftmq.v1.Access/AddRules")
 LIST_RULES: Rpc[ListRulesRequest, ListRulesResponse] = Rpc("/raftmq.v1.Access/ListRules")
 
+LIST_CONNECTIONS: Rpc[ListConnectionsRequest, ListConnectionsResponse] = Rpc("/raftmq.v1.Connections/ListConnections")
+LIST_QUEUE_ACTIVITY: Rpc[ListQueueActivityRequest, ListQueueActivityResponse] = Rpc(
+    "/raftmq.v1.Monitoring/ListQueueActivity"
+)
 COUNT_DEAD_LETTERS: Rpc[CountDeadLettersRequest, CountDeadLettersResponse] = Rpc(
     "/raftmq.v1.Monitoring/CountDeadLetters"
 )

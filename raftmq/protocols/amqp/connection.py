@@ -58,9 +58,10 @@ _CAPABILITIES = (
     "per_consumer_qos",
     "direct_reply_to",
 )
+RABBITMQ_VERSION = "3.13.0"
 _SERVER = {
     "product": "RabbitMQ",
-    "version": "3.13.0",
+    "version": RABBITMQ_VERSION,
     "platform": f"raftmq {__version__}",
     "information": "This is raftmq. It reports RabbitMQ's product and version, as clients use them for basic.qos.",
     "capabilities": dict.fromkeys(_CAPABILITIES, True),
@@ -282,6 +283,7 @@ class Connection(BaseConnection):
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
         await self.session.open_vhost(request.vhost)
+        self.activity.vhost = self.session.vhost.name
         self.node.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True

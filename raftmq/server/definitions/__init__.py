@@ -2,6 +2,7 @@
 
 file       the models of the file, and its validation
 resources  turns the file into resources, each with the request that creates it
+rabbitmq_resources does the same for a file in RabbitMQ's format, which the package rabbitmq translates.
 applying   compares the resources with a cluster, and creates those that are missing
 startup    applies the file that the configuration names when a node starts
 

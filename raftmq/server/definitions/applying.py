@@ -12,7 +12,14 @@ from raftmq.common.frozen import frozen
 from raftmq.common.schema import Schema, Value
 from raftmq.errors import AlreadyExists, RaftmqError
 from raftmq.node.broker import rpc
-from raftmq.server.definitions.resources import Identity, Resource, acl_identities, binding_identity, exchange_settings
+from raftmq.server.definitions.resources import (
+    Identity,
+    Resource,
+    acl_identities,
+    binding_identity,
+    exchange_settings,
+    policy_settings,
+)
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
@@ -93,6 +100,12 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     permissions."""
     kinds = {resource.identity[0] for resource in resources}
     found: Inventory = {}
+    if "vhost" in kinds:
+        listed = await call(rpc.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
+        found |= {("vhost", vhost.name): {} for vhost in listed.virtual_hosts}
+    if "policy" in kinds:
+        for policy in (await call(rpc.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
+            found["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
     if "user" in kinds:
         found |= {("user", user.name): {} for user in (await call(rpc.LIST_USERS, access_pb2.ListUsersRequest())).users}
     if "acls" in kinds:

@@ -87,7 +87,7 @@ def load_resources(file: Path) -> list[Resource]:
     return resources
 
 
-def _fixed(request: object) -> Callable[[int], Any]:
+def fixed(request: object) -> Callable[[int], Any]:
     """Return a builder for a request that is the same in all cluster versions."""
     return lambda _cluster_version: request
 
@@ -131,8 +131,12 @@ def _acl(acl: AclDefinition) -> Iterator[Resource]:
             f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
             ("acls", *acl_identities(rule)),
             rpc.ADD_RULES,
-            _fixed(rules_pb2.AddRulesRequest(rules=[message])),
+            fixed(rules_pb2.AddRulesRequest(rules=[message])),
         )
+
+
+def policy_settings(policy: admin_pb2.Policy) -> dict[str, Value]:
+    return {name: getattr(policy, name) for name in ("pattern", "definition", "apply_to", "priority")}
 
 
 def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str) -> dict[str, Value]:
@@ -145,7 +149,7 @@ def _exchange(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
     kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
     request = exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, alternate_exchange=own_name(exchange.alternate))
     settings = exchange_settings(request.kind, request.alternate_exchange)
-    yield Resource(f"exchange {name}", ("exchange", key), rpc.DECLARE_EXCHANGE, _fixed(request), settings)
+    yield Resource(f"exchange {name}", ("exchange", key), rpc.DECLARE_EXCHANGE, fixed(request), settings)
 
 
 def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
@@ -166,7 +170,7 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
     for name, value in binding.headers.items():
         message.headers.add(name=name, value=value.encode())
     title = f"binding {source} -> {binding.topic or binding.queue or binding.exchange} {binding.routing_key}".rstrip()
-    yield Resource(title, binding_identity(request.exchange, message), rpc.BIND, _fixed(request))
+    yield Resource(title, binding_identity(request.exchange, message), rpc.BIND, fixed(request))
 
 
 def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
@@ -187,7 +191,7 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
     TOPIC_SETTINGS.write({"retention_ms": 0} | topic.settings if holds_dead_letters else topic.settings, request)
     stated = {key: value for key, value in topic.settings.items() if value or not TOPIC_SETTINGS[key].zero_is_default}
     stated |= {key: count for key, count in (("partitions", topic.partitions), ("replicas", topic.replicas)) if count}
-    yield Resource(f"topic {name}", ("topic", name), rpc.CREATE_TOPIC, _fixed(request), stated)
+    yield Resource(f"topic {name}", ("topic", name), rpc.CREATE_TOPIC, fixed(request), stated)
     for group, settings in topic.queue_groups.items():
         check_name(group, "group", "a group")
         message = request.queue_groups.add(name=group).settings
@@ -196,6 +200,6 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
             f"queue group {group} of topic {name}",
             ("group", name, group),
             rpc.SET_GROUP,
-            _fixed(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
+            fixed(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
             {key: value for key, value in settings.items() if value or not QUEUE_GROUP_SETTINGS[key].zero_is_default},
         )

@@ -145,7 +145,9 @@ class ManagementApi:
                 if "VHOST" in words:
                     view = _within(view, segments[words.index("VHOST")])
                 result = await handler(view, *(given for word, given in pairs if word == "NAME"))
-                return with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
+                return (
+                    with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
+                )
         raise NotFound("raftmq does not support this path of the management API")
 
     async def _view(self, request: web.Request) -> ClusterView:

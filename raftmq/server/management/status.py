@@ -77,7 +77,9 @@ async def connection_rows(view: ClusterView) -> list[Row]:
         found |= {connection.id: connection for connection in response.connections}
         request.skip += ROWS_MAX
         if request.skip >= response.total:
-            return [_connection_row(view, one) for one in found.values() if VirtualHost(one.vhost).prefix in view.vhosts]
+            return [
+                _connection_row(view, one) for one in found.values() if VirtualHost(one.vhost).prefix in view.vhosts
+            ]
 
 
 def _connection_row(view: ClusterView, connection: connections_pb2.Connection) -> Row:

@@ -41,9 +41,13 @@ class Pages:
     """Serves the metrics and health endpoints of one node."""
 
     def __init__(
-        self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
+        self,
+        observed: NodeParts,
+        further: AddRoutes | None = None,
+        profile: ListenerProfile = DEFAULT_PROFILE,
+        api: AddRoutes | None = None,
     ) -> None:
-        """Create the pages. `further` adds the routes of other pages."""
+        """Create the pages. `further` adds the routes of the console, and `api` those of the management API."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
@@ -51,6 +55,7 @@ class Pages:
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
+        self._api = api
         self._profile = profile
 
     def server(self, tls: MakeContext | None) -> HttpServer:
@@ -62,6 +67,8 @@ class Pages:
         routes.add_get("/metrics", self._admitted(self._metrics))
         routes.add_get("/healthz", self._healthz)
         routes.add_get("/readyz", self._readyz)
+        if self._api is not None:
+            self._api(routes)
         if self._further is None:
             routes.add_get("/", _console_is_off)
         else:

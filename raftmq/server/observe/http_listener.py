@@ -29,13 +29,16 @@ class HttpPort:
         further: Callable[[], AddRoutes] | None = None,
         plain_text: PlainTextClients | None = None,
         listener: ClientListener | None = None,
+        api: Callable[[], AddRoutes] | None = None,
     ) -> None:
         """Create the HTTP listener. Unauthorized clients see only what load balancers need.
         `further` runs on a thread, loads additional pages and returns a function that adds their routes. For
-        `plain_text`, see `ClientPort`. The port is that of `listener`, by default the node's own."""
+        `plain_text`, see `ClientPort`. The port is that of `listener`, by default the node's own. `api` is like
+        `further`, for routes that are served even without the console."""
         self._listener = listener or client_listeners(observed.config, observed.security)[0]
         self._observed = observed
         self._further = further
+        self._api = api
         self._port = LazyPort(
             lambda: asyncio.to_thread(self._load),
             self._listener.security,
@@ -59,4 +62,5 @@ class HttpPort:
         """Import and build the pages. This runs on a thread, because it would block the event loop for too long."""
         from raftmq.server.observe.endpoints import Pages
 
-        return Pages(self._observed, None if self._further is None else self._further(), self._listener.profile)
+        further, api = (None if load is None else load() for load in (self._further, self._api))
+        return Pages(self._observed, further, self._listener.profile, api)

@@ -37,6 +37,10 @@ ADVICE = {
         "The resource keeps its settings, because the definitions file never changes what exists. Update the file, or "
         "change the resource with 'raftmq topic alter' or 'raftmq queue set'."
     ),
+    "definition skipped or changed": (
+        "The definitions file is in RabbitMQ's format, and raftmq has no exact equivalent for this part. The rest is "
+        "applied. Remove the part from the file, or create a replacement with the command line."
+    ),
     "definitions cannot be applied": (
         "The node serves clients and keeps retrying. If the reason is in the file, correct it and run 'raftmq "
         "definitions apply FILE'. The node rereads the file when it restarts."

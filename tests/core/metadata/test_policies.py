@@ -115,7 +115,9 @@ def test_a_policy_lets_nobody_remove_messages_without_the_delete_permission() ->
     image = queue_under(
         policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
     )
-    as_own = queue_pb2.SetGroupRequest(topic="q", group="amqp", settings=settings_to_proto(image.queue_groups[1].settings))
+    as_own = queue_pb2.SetGroupRequest(
+        topic="q", group="amqp", settings=settings_to_proto(image.queue_groups[1].settings)
+    )
     assert not destructive_requests.sets_no_removal(as_own, ANONYMOUS, image)
     relabel = admin_pb2.AlterTopicRequest(name="q", amqp_settings=Declaration("q", arguments=QUORUM).label)
     assert not destructive_requests.alters_no_retention(relabel, ANONYMOUS, image)

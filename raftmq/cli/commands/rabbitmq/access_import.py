@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, PlannedUser
 from raftmq.cli.commands.rabbitmq.importing import AT_ONCE, ImportResult
 from raftmq.client import Client
 from raftmq.client.access_rules import AccessRule, AccessRules, from_rule
 from raftmq.errors import AlreadyExists, PermissionDenied, PreconditionFailed
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, PlannedUser
 
 DEFAULT_ADMINISTRATOR = "admin"
 """The administrator in the configuration that ``raftmq init --tls`` writes."""

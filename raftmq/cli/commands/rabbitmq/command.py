@@ -15,16 +15,17 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from raftmq.cli import output
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
-from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.cli.commands.rabbitmq.importing import KINDS, ImportResult, carry_out
 from raftmq.cli.commands.rabbitmq.message_transfer import Move
-from raftmq.cli.commands.rabbitmq.plan import NO_EQUAL, Plan, Remarks, plans_of
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import reading_of
 from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import from_label
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.plan import NO_EQUAL, Plan, Remarks, plans_of
 
 app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 
@@ -65,7 +66,7 @@ async def import_definitions(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Create the virtual hosts, durable queues, exchanges, bindings, users and permissions that RabbitMQ exported.
+    """Create the virtual hosts, policies, durable queues, exchanges, bindings and users that RabbitMQ exported.
 
     Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
     exists with different settings, the rest is created and the exit code is 4.
@@ -98,7 +99,7 @@ async def import_definitions(
 
 
 def _remarks(
-    found: definitions.Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
+    found: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
 ) -> tuple[Remarks, Remarks]:
     """Collect what was skipped and what was changed. Names outside of "/" are followed by their virtual host."""
     left_out, changed = Remarks(), Remarks()

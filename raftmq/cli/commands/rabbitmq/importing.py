@@ -14,8 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
-from raftmq.cli.commands.rabbitmq.plan import LOOSE, Exchange, Plan, Queue, Remarks
-from raftmq.cli.commands.rabbitmq.policies import ALTERNATE
+from raftmq.cli.commands.rabbitmq.policy_import import import_policies
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
@@ -24,6 +23,7 @@ from raftmq.common.health.types import TopicDescription
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
 from raftmq.core.metadata.features import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
+from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE
 from raftmq.errors import (
     AlreadyExists,
     ClusterTooOld,
@@ -42,12 +42,13 @@ from raftmq.protocols.amqp.declarations import (
     group_settings,
 )
 from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.server.definitions.rabbitmq.plan import LOOSE, Exchange, Plan, Queue, Remarks
 from raftmq.settings import QueueSettings
 
 AT_ONCE = 64
 """The number of concurrent changes. The controller writes them in one batch."""
 TOPICS_MS = 120_000
-KINDS = ("vhosts", "queues", "exchanges", "bindings", "users", "acls")
+KINDS = ("vhosts", "policies", "queues", "exchanges", "bindings", "users", "acls")
 Change = Callable[[], Awaitable[object]]
 
 
@@ -57,7 +58,7 @@ class ImportResult:
 
     made: Counter[str] = field(default_factory=Counter)
     altered: Counter[str] = field(default_factory=Counter)
-    """Counts the objects that already existed and were given the settings of their policies."""
+    """Counts the objects that already existed and were given the settings of policies that could not be stored."""
     present: Counter[str] = field(default_factory=Counter)
     conflicts: Remarks = field(default_factory=Remarks)
     missing_vhosts: int = 0
@@ -71,16 +72,20 @@ class _Existing:
     topics: dict[str, TopicDescription]
     groups: dict[str, QueueSettings]
     exchanges: dict[str, ExchangeDescription]
+    other_queues: list[str]
+    """The topics that have a queue group of SQS or gRPC clients."""
 
 
 async def carry_out(
     client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
 ) -> ImportResult:
     """Import the plans, and add whatever is skipped to their lists of omissions. Raises RaftmqError."""
+    groups = await client.queues.list_groups()
     existing = _Existing(
         {topic.name: topic for topic in await client.admin.list_topics()},
-        {group.topic: group.settings for group in await client.queues.list_groups() if group.group == GROUP},
+        {group.topic: group.settings for group in groups if group.group == GROUP},
         {exchange.name: exchange for exchange in await client.exchanges.list()},
+        [group.topic for group in groups if group.group != GROUP],
     )
     outcome = ImportResult()
     for plan in plans:
@@ -102,6 +107,8 @@ class _Import:
         if is_new_vhost and not await self._create_vhost():
             return
         (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
+        made, existing = self._outcome.made, self._outcome.present
+        await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
         known = self._existing.exchanges
         present = {key: known[key] for key in self._plan.exchanges if key in known}
         # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
@@ -210,7 +217,7 @@ class _Import:
         known = from_label(present.label) or replace(wanted.declared, type=present.kind)
         if self._agrees("exchanges", present.name, known, wanted.declared):
             self._outcome.present["exchanges"] += 1
-            is_named = bool(present.label) and ALTERNATE in known.arguments
+            is_named = bool(present.label) and ALTERNATE_EXCHANGE in known.arguments
             if wanted.alternate not in ("", present.alternate) and not is_named:
                 why = "an existing exchange keeps its alternate exchange: delete the exchange, and import again"
                 self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")

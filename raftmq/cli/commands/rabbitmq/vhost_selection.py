@@ -7,11 +7,11 @@ applications of such a cluster use ``/``. Its queues must not silently get twins
 from __future__ import annotations
 
 from raftmq.cli import output
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import Unimplemented
+from raftmq.server.definitions.rabbitmq.exports import Definitions
 
 
 def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:

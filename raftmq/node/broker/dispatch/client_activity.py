@@ -73,7 +73,7 @@ class ClientActivity:
         self.protocol = protocol
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.disconnect = disconnect
-        self.user = self.client_name = ""
+        self.user = self.client_name = self.vhost = ""
         self.published = self.delivered = 0
         self.published_per_s = self.delivered_per_s = 0.0
         self.now = asyncio.get_running_loop().time

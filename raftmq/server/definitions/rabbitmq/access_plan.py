@@ -18,9 +18,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from raftmq.cli.commands.rabbitmq.definitions import Definitions, Permission, TopicPermission, User
-from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
-from raftmq.cli.commands.rabbitmq.plan import Remarks, default_destination
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.callers import user_name_problem
 from raftmq.common.auth.rules import Operation, Resource, Rule
@@ -29,6 +26,9 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.users import check_name
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP
+from raftmq.server.definitions.rabbitmq.exports import Definitions, Permission, TopicPermission, User
+from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
+from raftmq.server.definitions.rabbitmq.plan import Remarks, default_destination
 
 READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = map(int, Operation)
 _GRANTS: Mapping[str, Mapping[Resource, int]] = {

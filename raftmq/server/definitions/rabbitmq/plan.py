@@ -1,8 +1,8 @@
 """Translates the definitions of one virtual host into an import plan. This module does no I/O.
 
 Queues, exchanges and bindings become exactly what the AMQP listener creates from the same declarations, so applications
-can redeclare them. Policies change only settings, because an argument that the application does not send would make its
-declaration differ.
+can redeclare them. The plan also has the effects of the policies on each of them, for a cluster that cannot store
+policies. These change only settings, because an added argument would make the application's declaration differ.
 """
 
 from __future__ import annotations
@@ -10,18 +10,23 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Any, TypeVar
 
-from raftmq.cli.commands.rabbitmq.definitions import Definitions, ExportedBinding, Policy, QueueOrExchange, VhostObject
-from raftmq.cli.commands.rabbitmq.policies import ALTERNATE, EXCHANGE, OF_QUEUES, Policies, with_policy
 from raftmq.common.frozen import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
+from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policies import PolicySet, index_policies, matching
+from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE, EXCHANGE, decode, effective_arguments
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
+from raftmq.server.definitions.rabbitmq.exports import Definitions, ExportedBinding, QueueOrExchange, VhostObject
+from raftmq.server.definitions.rabbitmq.policies import converted
 
 P = TypeVar("P", bound=VhostObject)
 
@@ -30,6 +35,7 @@ NOT_NEEDED = "these RabbitMQ storage options are not needed: raftmq replicates a
 UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
 NO_EQUAL = "raftmq has no equivalent"
 LOOSE = "their source or destination was skipped, or is not in the file"
+_NO_ALTERNATE = "the alternate exchange is not imported, or would form a cycle"
 _DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 _OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
 _VOID = "undefined"
@@ -87,6 +93,24 @@ class Plan:
     left_out: Remarks = field(default_factory=Remarks)
     changed: Remarks = field(default_factory=Remarks)
     """The objects that are imported, but may behave differently in raftmq."""
+    policies: list[PolicySet] = field(default_factory=list)
+    """The policies, in the order in which they must be stored."""
+
+    @cached_property
+    def _image(self) -> MetadataImage:
+        return MetadataImage(ranked_policies=index_policies(self.policies))
+
+    def policy_of(self, name: str, kind: str) -> AppliedPolicy | None:
+        """Return the plan's policies that apply to an exchange, or to a queue of the type `kind`."""
+        return matching(self._image, self.vhost.prefix, name, kind)
+
+    def leave_policies_to_cluster(self) -> None:
+        """Remove the effects of the policies from the queues and exchanges, because the cluster applies them."""
+        self.queues = {key: replace(queue, governed=queue.declared) for key, queue in self.queues.items()}
+        self.left_out.pop(("keys of policies", _NO_ALTERNATE), None)
+        for key, exchange in self.exchanges.items():
+            if ALTERNATE_EXCHANGE not in exchange.declared.arguments:
+                self.exchanges[key] = replace(exchange, alternate="")
 
 
 def plan_of(definitions: Definitions, vhost: str, into: VirtualHost | None = None) -> Plan:
@@ -120,21 +144,17 @@ class _Planner:
         self._key = into.broker_name
         self._plan = Plan(into)
         self._leave_out = self._plan.left_out.add
-        self._policies = [
-            Policies(self._here(policies), self._unreadable)
-            for policies in (definitions.policies, definitions.operator_policies)
-        ]
         self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All exchanges that the plan may need."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
         return [thing for thing in things if thing.vhost in (None, self._vhost)]
 
-    def _unreadable(self, policy: Policy, why: str) -> None:
-        self._leave_out("policies", f"the pattern {policy.pattern} cannot be parsed: {why}", policy.name)
-
     def plan(self) -> Plan:
         definitions = self._definitions
+        for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
+            found = converted(self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator)
+            self._plan.policies += found
         for queue in self._here(definitions.queues):
             self._queue(queue)
         for exchange in self._here(definitions.exchanges):
@@ -149,8 +169,6 @@ class _Planner:
 
     def _others(self) -> None:
         definitions, leave_out = self._definitions, self._leave_out
-        unused = (policy.name for policies in self._policies for policy in policies.unused)
-        leave_out("policies", "they do not apply to any imported queue or exchange", *unused)
         for parameter in self._here(definitions.parameters):
             why = (
                 "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
@@ -187,14 +205,14 @@ class _Planner:
             arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
             if kind == "quorum" or queue.arguments.get("x-queue-type") == kind:
                 arguments["x-queue-type"] = kind
-            declared = self._declared(queue.name, self._supported(arguments, "arguments", queue.name))
-            governed = dict(declared.arguments)
-            for policies in self._policies:
-                if (policy := policies.of(queue.name, kind)) is not None:
-                    governed = with_policy(governed, self._given(policy), kind)
-            self._plan.queues[self._key(queue.name)] = Queue(
-                declared, self._declared(queue.name, governed), self._plan.vhost
-            )
+            declared = self._declared(queue.name, self._supported(arguments, queue.name))
+            governed = declared.arguments
+            if (policy := self._plan.policy_of(queue.name, kind)) is not None:
+                governed = effective_arguments(governed, decode(policy.definition))
+                if _DEAD_EXCHANGE not in governed:
+                    governed.pop(_DEAD_KEY, None)
+            planned = Queue(declared, replace(declared, arguments=governed), self._plan.vhost)
+            self._plan.queues[self._key(queue.name)] = planned
 
     def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
@@ -202,42 +220,22 @@ class _Planner:
             self._leave_out("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
         return declarations.declared_queue(name, True, False, False, usable)
 
-    def _supported(self, arguments: Mapping[str, Any], what: str, of: str) -> dict[str, Any]:
-        """Return the arguments that the AMQP listener supports.
-
-        `what` names them in reports: "arguments" or policy keys.
-        """
-        found, is_policy = {}, what != "arguments"
+    def _supported(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
+        """Return the arguments that the AMQP listener supports."""
+        found = {}
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
-            shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
-            # No queue group setting can express this.
-            if is_policy and (name, value) == ("x-overflow", "reject-publish-dlx"):
-                self._plan.changed.add(
-                    what, "imported as reject-publish, so rejected messages are not dead-lettered", shown
-                )
-                value = "reject-publish"
+            shown = f"{name}={value!r} of {queue}"
             try:
-                taken = declarations.declared_queue(of, True, False, False, {_DEAD_EXCHANGE: "", name: value})
+                taken = declarations.declared_queue(queue, True, False, False, {_DEAD_EXCHANGE: "", name: value})
             except AmqpError:
-                self._leave_out(what, NO_EQUAL if is_policy else UNKNOWN, shown)
+                self._leave_out("arguments", UNKNOWN, shown)
                 continue
             if name in taken.arguments:
                 found[name] = value
             else:
-                self._leave_out(what, NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
+                self._leave_out("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
         return found
-
-    def _given(self, policy: Policy) -> dict[str, Any]:
-        """Convert a RabbitMQ policy to the equivalent queue arguments."""
-        given = {}
-        for key, value in policy.definition.items():
-            if (name := f"x-{key}") in OF_QUEUES:
-                given[name] = value
-            elif key != ALTERNATE:
-                why = NOT_NEEDED if name in WITHOUT_EFFECT or key.startswith("ha-") else NO_EQUAL
-                self._leave_out("keys of policies", why, f"{key}={value!r} of {policy.name}")
-        return self._supported(given, "keys of policies", policy.name)
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
@@ -261,12 +259,9 @@ class _Planner:
 
     def _alternate(self, exchange: Declaration) -> str:
         """Return the alternate exchange that the exchange's arguments or its policy name."""
-        policy = self._policies[0].of(exchange.name, EXCHANGE)
-        given = {} if policy is None else policy.definition
-        for key, value in given.items():
-            if key.startswith("federation-") and policy is not None:
-                self._leave_out("keys of policies", NO_EQUAL, f"{key}={value!r} of {policy.name}")
-        return self._key(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
+        policy = self._plan.policy_of(exchange.name, EXCHANGE)
+        given = {} if policy is None else decode(policy.definition)
+        return self._key(str(exchange.arguments.get(ALTERNATE_EXCHANGE, given.get(ALTERNATE_EXCHANGE, ""))))
 
     def _place(self, key: str) -> None:
         """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
@@ -278,10 +273,11 @@ class _Planner:
             exchange = Exchange(self._exchanges[key])
             if alternate in planned:
                 exchange = replace(exchange, alternate=alternate)
-            elif alternate not in ("", key) and ALTERNATE not in exchange.declared.arguments:
+            elif alternate not in ("", key) and ALTERNATE_EXCHANGE not in exchange.declared.arguments:
                 # If the alternate were an argument, the AMQP listener would find it in the label later.
-                why = "the alternate exchange is not imported, or would form a cycle"
-                self._leave_out("keys of policies", why, f"{ALTERNATE}={alternate} for {exchange.declared.name}")
+                self._leave_out(
+                    "keys of policies", _NO_ALTERNATE, f"{ALTERNATE_EXCHANGE}={alternate} for {exchange.declared.name}"
+                )
             planned[key] = exchange
 
     # -- bindings ----------------------------------------------------------------------------------------------------

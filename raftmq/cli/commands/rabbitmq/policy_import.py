@@ -1,0 +1,58 @@
+"""Stores the policies of an import plan in the cluster."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection
+
+from raftmq.client import Client
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.metadata.policies import validated
+from raftmq.core.metadata.policy_definitions import QUORUM
+from raftmq.errors import InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented
+from raftmq.server.definitions.rabbitmq.plan import Plan
+
+ONLY_IMPORTED = "they apply only to the imported queues and exchanges, and not to those declared later"
+
+
+async def import_policies(
+    client: Client, plan: Plan, other_queues: Collection[str], made: Counter[str], present: Counter[str], dry_run: bool
+) -> None:
+    """Create the policies that the cluster does not have yet. An existing policy is never replaced.
+
+    If they cannot be stored, the plan keeps their effects as the settings of its queues and exchanges, and says so.
+    `other_queues` are the topics that SQS or gRPC clients consume as queues: an import must not limit those.
+    """
+    if not plan.policies:
+        return
+    try:
+        known = {(one.name, one.operator): one for one in await client.policies.list(plan.vhost.name)}
+        new = [validated(policy) for policy in plan.policies if (policy.name, policy.is_operator) not in known]
+        for key in filter(plan.vhost.contains, other_queues):
+            applied = plan.policy_of(local_name(key), QUORUM)
+            if applied is not None and any(policy.name in (applied.name, applied.operator_name) for policy in new):
+                raise PreconditionFailed(
+                    f"they would also change {key}, a queue of SQS or gRPC clients; 'raftmq policy set' allows that"
+                )
+        for policy in () if dry_run else new:
+            await client.policies.set(
+                policy.name,
+                policy.pattern,
+                json.loads(policy.definition),
+                vhost=policy.vhost,
+                apply_to=policy.apply_to,
+                priority=policy.priority,
+                operator=policy.is_operator,
+            )
+    except (InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
+        plan.changed.add("policies", f"{ONLY_IMPORTED}: {error.message}", *(policy.name for policy in plan.policies))
+        return
+    plan.leave_policies_to_cluster()
+    made["policies"] += len(new)
+    for policy in plan.policies:
+        if (one := known.get((policy.name, policy.is_operator))) is not None:
+            present["policies"] += 1
+            wanted = policy.pattern, json.loads(policy.definition), policy.apply_to, policy.priority
+            if (one.pattern, one.definition, one.apply_to, one.priority) != wanted:
+                plan.left_out.add("policies", "the cluster has a different policy of this name", policy.name)

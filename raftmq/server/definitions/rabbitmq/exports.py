@@ -1,0 +1,160 @@
+"""The models of the definitions that ``rabbitmqctl export_definitions`` and the management UI write."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
+
+
+def _as_table(value: Any) -> Any:
+    """Convert a table that Erlang wrote as a list of pairs, or as an empty list, to a dict."""
+    is_pairs = isinstance(value, list) and all(
+        isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str) for pair in value
+    )
+    return dict(value) if is_pairs else {} if value is None else value
+
+
+def _as_list(value: Any) -> Any:
+    """Convert the comma-separated tags of older exports to a list."""
+    return value.replace(",", " ").split() if isinstance(value, str) else value or []
+
+
+Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
+
+
+class VhostObject(BaseModel):
+    """An exported object that belongs to a virtual host."""
+
+    vhost: str | None = None
+    """The virtual host, or None if the file covers only one."""
+
+
+class QueueOrExchange(VhostObject):
+    """The exported definition of a queue or an exchange."""
+
+    name: str
+    type: str = ""
+    durable: bool = True
+    auto_delete: bool = False
+    internal: bool = False
+    arguments: Table = {}
+
+
+class ExportedBinding(VhostObject):
+    """The exported definition of a binding."""
+
+    source: str
+    destination: str
+    destination_type: Literal["queue", "exchange"]
+    routing_key: str = ""
+    arguments: Table = {}
+
+    def __str__(self) -> str:
+        return f"{self.source} -> {self.destination}{f' ({self.routing_key})' if self.routing_key else ''}"
+
+
+class Policy(VhostObject):
+    """An exported policy or operator policy."""
+
+    name: str
+    pattern: str
+    apply_to: str = Field("all", alias="apply-to")
+    priority: int = 0
+    definition: Table
+
+
+class Parameter(VhostObject):
+    """An exported runtime parameter, such as a shovel, a federation upstream or a limit."""
+
+    component: str
+    name: str
+
+
+class NamedObject(BaseModel):
+    """An exported object of which only the name is needed."""
+
+    name: str
+
+
+class User(NamedObject):
+    """An exported user. The secrets are validated later, so that an invalid one skips only its user."""
+
+    password: Any = Field(None, repr=False)
+    password_hash: Any = Field(None, repr=False)
+    hashing_algorithm: Any = None
+    tags: Annotated[list[str], BeforeValidator(_as_list)] = []
+
+
+class Permission(VhostObject):
+    """A user's exported permissions in a virtual host. Each is a regular expression for queue and exchange names."""
+
+    user: str
+    configure: str = ""
+    write: str = ""
+    read: str = ""
+
+
+class TopicPermission(VhostObject):
+    """The routing keys, as regular expressions, to which a user is limited on one topic exchange."""
+
+    user: str
+    exchange: str = ""
+    write: str = ""
+    read: str = ""
+
+
+class Definitions(BaseModel):
+    """The contents of a definitions file."""
+
+    queues: list[QueueOrExchange] = []
+    exchanges: list[QueueOrExchange] = []
+    bindings: list[ExportedBinding] = []
+    policies: list[Policy] = []
+    operator_policies: list[Policy] = []
+    parameters: list[Parameter] = []
+    global_parameters: list[NamedObject] = []
+    users: list[User] = []
+    permissions: list[Permission] = []
+    topic_permissions: list[TopicPermission] = []
+    vhosts: list[NamedObject] = []
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_operator_policies(cls, document: dict[str, Any]) -> dict[str, Any]:
+        """Move the operator policies, which RabbitMQ exports among the parameters, to a field of their own."""
+        if not isinstance(parameters := document.get("parameters"), list):
+            return document
+        policies, others = [], []
+        for one in parameters:
+            if isinstance(one, dict) and one.get("component") == "operator_policy":
+                value = _as_table(one.get("value"))
+                policies.append(one | value if isinstance(value, dict) else one)
+            else:
+                others.append(one)
+        return document | {"parameters": others, "operator_policies": policies}
+
+    @property
+    def vhost_names(self) -> list[str]:
+        """All virtual hosts that the file names."""
+        owners = (thing.vhost for thing in (*self.queues, *self.exchanges, *self.policies, *self.permissions))
+        return sorted({*(vhost.name for vhost in self.vhosts), *(name for name in owners if name is not None)})
+
+    @property
+    def used_vhosts(self) -> list[str]:
+        """The virtual hosts that have queues or exchanges."""
+        return sorted({thing.vhost for thing in (*self.queues, *self.exchanges) if thing.vhost is not None})
+
+
+def validated(document: dict[str, Any]) -> Definitions:
+    """Validate a parsed file. Raises ValueError, whose text is meant for users."""
+    try:
+        json.dumps(document, ensure_ascii=False).encode()
+        return Definitions.model_validate(document)
+    except UnicodeEncodeError as error:
+        raise ValueError(f"{error.object[error.start]!r} is not valid Unicode: it is an unpaired surrogate") from None
+    except ValidationError as error:
+        first = error.errors()[0]
+        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+        raise ValueError(f"{place[1:]}: {first['msg']}") from None

@@ -1,0 +1,39 @@
+"""Converts exported RabbitMQ policies to those that the cluster stores. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.policies import PolicySet, validated
+from raftmq.core.metadata.policy_definitions import check_key, encode
+from raftmq.errors import InvalidArgument
+from raftmq.server.definitions.rabbitmq.exports import Policy
+
+
+def converted(
+    policies: Iterable[Policy], vhost: VirtualHost, leave_out: Callable[[str, str, str], None], *, is_operator: bool
+) -> list[PolicySet]:
+    """Return the policies, without the keys that raftmq does not support.
+
+    A policy that loses all its keys is kept, because it still exempts its queues from policies with a lower priority.
+    The highest priority comes first for the same reason: while they are stored in this order, no queue is briefly
+    subject to the wrong limits. `leave_out` is called with the kind, the reason and the name of whatever is skipped.
+    """
+    found: dict[str, PolicySet] = {}
+    for policy in policies:
+        definition = {}
+        for key, given in policy.definition.items():
+            value = int(given) if isinstance(given, float) and given.is_integer() else given  # as some tools write them
+            try:
+                check_key(key, value)
+                definition[key] = value
+            except InvalidArgument as error:
+                leave_out("keys of policies", error.message, f"{key}={value!r} of {policy.name}")
+        stored = PolicySet(vhost.name, policy.name, policy.pattern, "{}", policy.apply_to, policy.priority, is_operator)
+        try:
+            found[policy.name] = replace(validated(stored), definition=encode(definition))
+        except InvalidArgument as error:
+            leave_out("policies", str(error), policy.name)
+    return sorted(found.values(), key=lambda policy: (-policy.priority, policy.name))

@@ -1,0 +1,110 @@
+"""Turns a definitions file in RabbitMQ's format into resources. They are what ``raftmq rabbitmq import`` creates."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from raftmq.common.auth.rules import rule_to_proto
+from raftmq.common.auth.scram import Verifier
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
+from raftmq.config.locations import ConfigError
+from raftmq.core.metadata.policies import validated
+from raftmq.errors import InvalidArgument
+from raftmq.node.broker import rpc
+from raftmq.node.broker.exchanges import wire_binding
+from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.server.definitions.rabbitmq import exports
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.plan import Plan, plans_of
+from raftmq.server.definitions.resources import (
+    Resource,
+    acl_identities,
+    binding_identity,
+    exchange_settings,
+    fixed,
+    load_resources,
+    policy_settings,
+)
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
+
+
+def load_any_format(file: Path, administrators: Collection[str], on_skipped: Callable[[str], None]) -> list[Resource]:
+    """Read a definitions file in raftmq's or RabbitMQ's format. Raises ConfigError.
+
+    `on_skipped` is called with a description of each part of a RabbitMQ file that is left out. A user who has
+    the name of one of the cluster's `administrators` is left out, unless it was an administrator in RabbitMQ too.
+    """
+    try:
+        document = json.loads(file.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return load_resources(file)
+    # raftmq's format has mappings under the keys that the two formats share.
+    keys = exports.Definitions.model_fields
+    if not isinstance(document, dict) or not any(isinstance(document.get(key), list) for key in keys):
+        return load_resources(file)
+    try:
+        definitions = exports.validated(document)
+        vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
+        plans, access = plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)
+        resources = [resource for plan in plans for resource in _topology(plan)]
+    except ValueError as error:
+        raise ConfigError(str(file), [str(error)]) from None
+    for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
+        access.left_out.add("users", "the name is that of an administrator in raftmq", name)
+        del access.users[name]
+    for remarks in (*(plan.left_out for plan in plans), access.left_out, access.changed):
+        for (what, why), names in remarks.items():
+            on_skipped(f"{what} {', '.join(names)}: {why}")
+    return [*resources, *_access(access)]
+
+
+def _topology(plan: Plan) -> Iterator[Resource]:
+    vhost = plan.vhost.name
+    if plan.vhost != DEFAULT_VHOST:
+        creation = admin_pb2.CreateVirtualHostRequest(name=vhost)
+        yield Resource(f"virtual host {vhost}", ("vhost", vhost), rpc.CREATE_VIRTUAL_HOST, fixed(creation))
+    for policy in plan.policies:
+        try:
+            request = admin_pb2.SetPolicyRequest(policy=asdict(validated(policy)), only_new=True)
+        except InvalidArgument as error:
+            raise ValueError(f"policy {policy.name}: {error}") from None
+        identity, settings = ("policy", vhost, policy.name, policy.is_operator), policy_settings(request.policy)
+        yield Resource(f"policy {policy.name} in {vhost}", identity, rpc.SET_POLICY, fixed(request), settings)
+    plan.leave_policies_to_cluster()
+    for key, queue in plan.queues.items():
+        create = partial(queue_creation, key, queue.declared)
+        yield Resource(
+            f"queue {key}", ("topic", key), rpc.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
+        )
+    for key, exchange in plan.exchanges.items():
+        kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
+        declaration = exchanges_pb2.DeclareExchangeRequest(
+            name=key, kind=kind, alternate_exchange=exchange.alternate, label=exchange.declared.label, brief=True
+        )
+        settings = exchange_settings(kind, exchange.alternate)
+        yield Resource(f"exchange {key}", ("exchange", key), rpc.DECLARE_EXCHANGE, fixed(declaration), settings)
+    for (source, binding), bound in plan.bindings.items():
+        bind = exchanges_pb2.BindRequest(exchange=source, binding=wire_binding(binding), brief=True)
+        yield Resource(f"binding {bound} in {vhost}", binding_identity(source, bind.binding), rpc.BIND, fixed(bind))
+
+
+def _access(plan: AccessPlan) -> Iterator[Resource]:
+    """Yield the users. A user's rules are added in one request, so that none is in force without the deny rules."""
+    for name, user in plan.users.items():
+        if user.make_verifiers is not None:
+            create = partial(_user_request, name, user.make_verifiers)
+            yield Resource(f"user {name}", ("user", name), rpc.SET_USER, create)
+        if rules := user.rules.values():
+            identity = ("acls", *(one for rule in rules for one in acl_identities(rule)))
+            request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
+            yield Resource(f"ACLs for {name}", identity, rpc.ADD_RULES, fixed(request))
+
+
+def _user_request(
+    name: str, make_verifiers: Callable[[], tuple[Verifier, ...]], _cluster_version: int
+) -> access_pb2.SetUserRequest:
+    return access_pb2.SetUserRequest(name=name, verifiers=map(asdict, make_verifiers()))

@@ -1,0 +1,156 @@
+"""RabbitMQ's management API, on a real node with TLS and ACLs that loads a RabbitMQ definitions file at start."""
+
+from __future__ import annotations
+
+import base64
+import json
+import ssl
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import pytest_asyncio
+from yarl import URL
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import load
+from raftmq.server.definitions.rabbitmq.exports import validated
+from raftmq.server.definitions.rabbitmq.plan import plan_of
+from tests.integration.clusters import end, free_ports
+from tests.protocols.amqp.client import dialled, until
+from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
+from tests.support.cli.subprocesses import run
+
+pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+
+CONFIGURATION = """
+cluster: shop
+tls:
+console: false
+definitions: export.json
+permissions: {{administrators: [root, admin]}}
+limits: {{free_space_bytes: 0}}
+nodes:
+  - {{id: 1, host: 127.0.0.1, client_port: {}, peer_port: {}, http_port: {}, data: n1,
+     listeners: {{apps: {{amqp_port: {}, tls: false, allow_plain_text_passwords: true}}}}}}
+"""
+EXPORT = {
+    "users": [user("root", "root") | {"tags": ["administrator"]}, user("ann", "ann"), user("admin", "admin")],
+    "permissions": [permission("ann", "/", r"^work\..*", r"^work\..*", r"^work\..*")],
+    "policies": [policy("short", r"^work\.", {"max-length": 9, "ha-mode": "all"}, "queues")],
+    "queues": [queue("work.a/b", {"x-max-length": 70}), queue("work.c"), queue("secret"), queue("q", vhost="live")],
+    "exchanges": [exchange("shop", "headers")],
+    "bindings": [binding("shop", "secret", "key") | {"arguments": {"x-match": "any", "size": 3, "kind": "a"}}],
+}
+KEDA = "queues/%2F?page=1&use_regex=true&pagination=false&name={}&page_size={}"
+
+
+@dataclass
+class Node:
+    http_port: int
+    amqp_port: int
+    tls: ssl.SSLContext
+
+    async def request(self, path: str, login: str = "root:root", method: str = "GET") -> tuple[int, Any]:
+        url = URL(f"https://127.0.0.1:{self.http_port}/api/{path}", encoded=True)
+        headers = {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"} if login else {}
+        async with aiohttp.ClientSession() as session:
+            response = await session.request(method, url, headers=headers, ssl=self.tls)
+            return response.status, await response.json()
+
+    async def get(self, path: str, login: str = "root:root") -> Any:
+        status, body = await self.request(path, login)
+        assert status == 200, body
+        return body
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
+    folder: Path = tmp_path_factory.mktemp("management")
+    *_, http_port, amqp_port = ports = free_ports(4)
+    (file := folder / "cluster.yml").write_text(CONFIGURATION.format(*ports))
+    (folder / "export.json").write_text(json.dumps(EXPORT))
+    await run(folder, "certs", "create")
+    cluster = LocalCluster(load(file), config_file=file)
+    found = Node(http_port, amqp_port, ssl.create_default_context(cafile=next(folder.rglob("ca.pem"))))
+
+    async def is_loaded() -> bool:
+        return any("definitions applied" in log.read_text() for log in folder.rglob("*.log"))
+
+    try:
+        await cluster.start_all()
+        await cluster.wait_ready()
+        await until(is_loaded)
+        yield found
+    finally:
+        await end(cluster)
+
+
+async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> None:
+    async with dialled(node.amqp_port) as amqp:
+        await amqp.open("root", "root")
+        await amqp.declare("work.transient", lasts=False, exclusive=True)
+        await amqp.publish("work.a/b", b"1", b"2", b"3")
+        await amqp.get("work.a/b", no_ack=False)
+        found = await node.get("queues/%2F/work.a%2Fb")
+        assert [found[f"messages{part}"] for part in ("", "_ready", "_unacknowledged")] == [3, 2, 1]
+        assert (found["policy"], found["arguments"]) == ("short", {"x-max-length": 70})
+        page = await node.get(KEDA.format("%5EWORK%5C.%28%3F%21c%29", 100))
+        assert [(one["name"], one["messages"]) for one in page["items"]] == [("work.a/b", 3), ("work.transient", 0)]
+        assert (await node.get(KEDA.format("work", 2)))["page_count"] == 2
+        assert (await node.get("queues?columns=name&sort=messages&sort_reverse=true"))[0] == {"name": "work.a/b"}
+        overview = await node.get("overview")
+        assert (overview["queue_totals"]["messages"], overview["object_totals"]["queues"]) == (3, 5)
+        assert [(one["user"], one["vhost"]) for one in await node.get("vhosts/%2F/connections")] == [("root", "/")]
+        assert await node.get("vhosts/live/connections") == []
+
+
+async def test_a_user_sees_only_what_the_acls_allow(node: Node) -> None:
+    for path in ("queues", "exchanges", "bindings", "vhosts"):
+        text = json.dumps(await node.get(path, "ann:ann"))
+        assert not any(name in text for name in ("secret", 'shop"', "live")), path
+    assert [one["name"] for one in await node.get("queues/%2F", "ann:ann")] == ["work.a/b", "work.c"]
+    statuses = {"queues/%2F/secret": 404, "queues/live": 404, "connections": 403, "definitions": 403, "nodes": 403}
+    assert {path: (await node.request(path, "ann:ann"))[0] for path in statuses} == statuses
+
+
+async def test_a_login_is_required_and_the_file_does_not_create_an_administrator(node: Node) -> None:
+    for login in ("", "root:wrong", "admin:admin"):
+        assert (await node.request("overview", login))[0] == 401
+    assert (await node.request("health/checks/alarms", ""))[0] == 401
+
+
+async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node: Node) -> None:
+    exported = await node.get("definitions")
+    assert (exported["users"], "password" in json.dumps(exported)) == ([], False)
+    for vhost in ("/", "live"):
+        before, after = (plan_of(validated(document), vhost) for document in (EXPORT, exported))
+        assert after == before
+
+
+@pytest.mark.parametrize(
+    "path, status",
+    [
+        ("aliveness-test/%2F", 200),
+        ("health/checks/alarms", 200),
+        ("health/checks/node-is-quorum-critical", 200),
+        ("health/checks/protocol-listener/amqp", 200),
+        ("health/checks/protocol-listener/mqtt", 503),
+        ("exchanges/%2F/amq.default", 200),
+        ("queues/%2F/%FF%00", 404),
+        ("queues/%2F/a/b/c", 404),
+        ("queues?page=9", 400),
+        (KEDA.format("x", 501), 400),
+        (KEDA.format("a.%7B40%7Db", 1), 400),
+    ],
+)
+async def test_statuses(node: Node, path: str, status: int) -> None:
+    assert (await node.request(path))[0] == status
+
+
+async def test_the_api_is_read_only(node: Node) -> None:
+    assert (await node.request("queues/%2F/secret", method="DELETE"))[0] == 405
+    assert (await node.get("queues/%2F/secret"))["name"] == "secret"
