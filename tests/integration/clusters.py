@@ -106,6 +106,8 @@ async def _emptied(running: LocalCluster) -> bool:
                 await client.exchanges.delete(exchange.name, force=True)
             for vhost in (await client.admin.list_virtual_hosts())[1:]:
                 await client.admin.delete_virtual_host(vhost.name, force=True)
+            for policy in await client.policies.list("/"):
+                await client.policies.delete(policy.name, operator=policy.operator)
             for quota in await client.admin.list_quotas():
                 await client.admin.delete_quota(quota.client_id)
     except (RaftmqError, SupervisorError) as error:

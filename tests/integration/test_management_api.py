@@ -16,6 +16,7 @@ import pytest_asyncio
 from yarl import URL
 
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.config import load
 from raftmq.server.definitions.rabbitmq.exports import validated
 from raftmq.server.definitions.rabbitmq.plan import plan_of
@@ -75,10 +76,12 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
     (folder / "export.json").write_text(json.dumps(EXPORT))
     await run(folder, "certs", "create")
     cluster = LocalCluster(load(file), config_file=file)
-    found = Node(http_port, amqp_port, ssl.create_default_context(cafile=next(folder.rglob("ca.pem"))))
+    found = Node(
+        http_port, amqp_port, ssl.create_default_context(cafile=cluster.config.node(NodeId(1)).tls_files.roots)
+    )
 
     async def is_loaded() -> bool:
-        return any("definitions applied" in log.read_text() for log in folder.rglob("*.log"))
+        return "definitions applied" in cluster.log_tail(NodeId(1), 1_000)
 
     try:
         await cluster.start_all()

@@ -180,5 +180,5 @@ def test_a_new_controller_leader_completes_an_interrupted_rollout(monkeypatch: p
         sim.expect(10_000_000, lambda: limited() > 0, "the rollout does not begin")
         assert limited() < len(names) - 1
         cluster.process.post(setting.cancel)
-        sim.nodes[sim.assemblies[0].controller.controller()[0]].crash()
+        sim.nodes[sim.assemblies[0].controller.controller()[0]].kill()
         sim.expect(30_000_000, lambda: limited() == len(names), "the rollout does not complete")
