@@ -23,6 +23,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
+from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.interfaces import Store
 from raftmq.node.replica.manager import ReplicaManager
@@ -135,6 +136,7 @@ def services(
         copies=no_copies(),
         operations=FakeOperations(cluster),
         recovery=NO_RECOVERY,
+        rollout=PolicyRollout(cluster),
         coordinator=coordinator,
         transactions=transactions_of(host, coordinator, cluster, clock),
         activity=Activity(host, cluster, coordinator, clock),
