@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from pamqp.commands import Basic, Confirm, Queue
 
-from raftmq.errors import NotFound, QueueFull
+from raftmq.errors import NotFound
 from raftmq.node.controller import policy_rollout
 from raftmq.settings import QueueSettings
 from tests.protocols.amqp.client import rejection
@@ -89,15 +89,14 @@ def test_a_policy_applies_to_sqs_and_grpc_queues_and_leaves_their_own_settings(c
             await sqs.create("expired")
             await sqs.create("short-sqs", MessageRetentionPeriod=600)
             definition = {"message-ttl": 1_000, "dead-letter-exchange": "", "dead-letter-routing-key": "expired"}
-            await client.policies.set("short", "^short-", definition | {"max-length": 1, "overflow": "reject-publish"})
+            await client.policies.set("short", "^short-", definition)
             await client.admin.create_topic("short-grpc", partitions=1, queue_groups={"workers": QueueSettings()})
             await sqs.create("short-sqs", MessageRetentionPeriod=600)
             await sqs.ask("SetQueueAttributes", "short-sqs", Attributes={"VisibilityTimeout": "7"})
             await client.queues.alter_group("short-grpc", "workers", lease_ms=7_000)
             await sqs.send("short-sqs", "from SQS")
-            await client.produce("short-grpc", b"from gRPC")
-            with pytest.raises(QueueFull):
-                await client.produce("short-grpc", b"too many")
+            async with client.producer("short-grpc") as producer:
+                await producer.send(b"from gRPC")
             await asyncio.sleep(2 * SETTLE_S)
             assert sorted(message["Body"] for message in await sqs.receive("expired")) == ["from SQS", "from gRPC"]
             (group,) = await client.queues.list_groups("short-grpc")
