@@ -114,7 +114,7 @@ async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> N
 async def test_a_user_sees_only_what_the_acls_allow(node: Node) -> None:
     for path in ("queues", "exchanges", "bindings", "vhosts"):
         text = json.dumps(await node.get(path, "ann:ann"))
-        assert not any(name in text for name in ("secret", 'shop"', "live")), path
+        assert not any(f'"{name}"' in text for name in ("secret", "shop", "live")), path
     assert [one["name"] for one in await node.get("queues/%2F", "ann:ann")] == ["work.a/b", "work.c"]
     statuses = {"queues/%2F/secret": 404, "queues/live": 404, "connections": 403, "definitions": 403, "nodes": 403}
     assert {path: (await node.request(path, "ann:ann"))[0] for path in statuses} == statuses

@@ -20,7 +20,7 @@ Row = dict[str, Any]
 class ApiError(Exception):
     """An error that has its own status and body in RabbitMQ's API."""
 
-    def __init__(self, status: int, **body: object) -> None:
+    def __init__(self, status: int, /, **body: object) -> None:
         super().__init__(status, body)
         self.status, self.body = status, body
 
