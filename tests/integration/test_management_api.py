@@ -132,6 +132,9 @@ async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node
     for vhost in ("/", "live"):
         before, after = (plan_of(validated(document), vhost) for document in (EXPORT, exported))
         assert after == before
+    assert (await node.get("definitions/live"))["queues"] == [
+        {"name": "q", "durable": True, "auto_delete": False, "arguments": {}}
+    ]
 
 
 @pytest.mark.parametrize(

@@ -71,11 +71,12 @@ _LISTS: Mapping[str, Handler] = {
     "bindings": _list(_BINDINGS),
     "policies": _list(topology.policy_rows),
     "operator-policies": _list(partial(topology.policy_rows, is_operator=True)),
-    "definitions": topology.definitions,
 }
 ROUTES: Mapping[str, Handler] = {
     **_LISTS,
     **{f"{path}/VHOST": handler for path, handler in _LISTS.items()},
+    "definitions": topology.definitions,
+    "definitions/VHOST": topology.vhost_definitions,
     "overview": status.overview,
     "cluster-name": _cluster_name,
     "whoami": _who_am_i,

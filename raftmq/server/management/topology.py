@@ -166,3 +166,12 @@ async def definitions(view: ClusterView) -> Row:
         "exchanges": exchanges,
         "bindings": bindings,
     }
+
+
+async def vhost_definitions(view: ClusterView) -> Row:
+    """Export one virtual host without naming it, so that the file can be imported into any other."""
+    exported = await definitions(view)
+    lists = {name: exported[name] for name in ("parameters", "policies", "queues", "exchanges", "bindings")}
+    async for row in in_turn(row for rows in lists.values() for row in rows):
+        del row["vhost"]
+    return {**PRODUCT, **lists}
