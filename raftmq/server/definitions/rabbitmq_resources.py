@@ -69,7 +69,7 @@ def _topology(plan: Plan) -> Iterator[Resource]:
         yield Resource(f"virtual host {vhost}", ("vhost", vhost), rpc.CREATE_VIRTUAL_HOST, fixed(creation))
     for policy in plan.policies:
         try:
-            request = admin_pb2.SetPolicyRequest(policy=asdict(validated(policy)), only_new=True)
+            request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(validated(policy))), only_new=True)
         except InvalidArgument as error:
             raise ValueError(f"policy {policy.name}: {error}") from None
         identity, settings = ("policy", vhost, policy.name, policy.is_operator), policy_settings(request.policy)
@@ -107,4 +107,5 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
 def _user_request(
     name: str, make_verifiers: Callable[[], tuple[Verifier, ...]], _cluster_version: int
 ) -> access_pb2.SetUserRequest:
-    return access_pb2.SetUserRequest(name=name, verifiers=map(asdict, make_verifiers()))
+    verifiers = [access_pb2.ScramVerifier(**asdict(verifier)) for verifier in make_verifiers()]
+    return access_pb2.SetUserRequest(name=name, verifiers=verifiers)
