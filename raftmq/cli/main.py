@@ -36,6 +36,7 @@ SECTIONS = {
         "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
         "exchange": "Manage exchanges and bindings, and trace routes.",
         "vhost": "Manage AMQP virtual hosts.",
+        "policy": "Manage policies, which configure queues and exchanges by name.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
         "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",

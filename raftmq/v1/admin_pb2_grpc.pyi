@@ -64,6 +64,15 @@ class AdminStub:
     """
     ListVirtualHosts: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListVirtualHostsRequest, _admin_pb2.ListVirtualHostsResponse]
     """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
+    SetPolicy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetPolicyRequest, _admin_pb2.SetPolicyResponse]
+    """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+    for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+    change when they learn of it.
+    """
+    DeletePolicy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeletePolicyRequest, _admin_pb2.DeletePolicyResponse]
+    """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+    ListPolicies: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPoliciesRequest, _admin_pb2.ListPoliciesResponse]
+    """Lists policies from this node's metadata, by virtual host and then by descending priority."""
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]
@@ -107,6 +116,15 @@ class AdminAsyncStub(AdminStub):
     """
     ListVirtualHosts: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListVirtualHostsRequest, _admin_pb2.ListVirtualHostsResponse]  # type: ignore[assignment]
     """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
+    SetPolicy: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetPolicyRequest, _admin_pb2.SetPolicyResponse]  # type: ignore[assignment]
+    """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+    for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+    change when they learn of it.
+    """
+    DeletePolicy: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeletePolicyRequest, _admin_pb2.DeletePolicyResponse]  # type: ignore[assignment]
+    """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+    ListPolicies: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPoliciesRequest, _admin_pb2.ListPoliciesResponse]  # type: ignore[assignment]
+    """Lists policies from this node's metadata, by virtual host and then by descending priority."""
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]  # type: ignore[assignment]
     """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]  # type: ignore[assignment]
@@ -207,6 +225,33 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListVirtualHostsResponse, _abc.Awaitable[_admin_pb2.ListVirtualHostsResponse]]:
         """Lists the virtual hosts that the caller may use, or all if it may describe the cluster."""
+
+    @_abc_1.abstractmethod
+    def SetPolicy(
+        self,
+        request: _admin_pb2.SetPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetPolicyResponse, _abc.Awaitable[_admin_pb2.SetPolicyResponse]]:
+        """Creates or replaces a policy. It waits until the existing queues and exchanges have the policy,
+        for at most half of the call's time; any that remain get it afterwards. Other nodes apply the
+        change when they learn of it.
+        """
+
+    @_abc_1.abstractmethod
+    def DeletePolicy(
+        self,
+        request: _admin_pb2.DeletePolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DeletePolicyResponse, _abc.Awaitable[_admin_pb2.DeletePolicyResponse]]:
+        """Deletes a policy. Its queues and exchanges get the next matching policy, or their own settings."""
+
+    @_abc_1.abstractmethod
+    def ListPolicies(
+        self,
+        request: _admin_pb2.ListPoliciesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListPoliciesResponse, _abc.Awaitable[_admin_pb2.ListPoliciesResponse]]:
+        """Lists policies from this node's metadata, by virtual host and then by descending priority."""
 
     @_abc_1.abstractmethod
     def SetQuota(

@@ -10,10 +10,6 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.commands.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
-from raftmq.cli.commands.rabbitmq.name_patterns import NameSet, expand, matcher
-from raftmq.cli.commands.rabbitmq.purge_permission import limit_purging
 from raftmq.cli.commands.rabbitmq.vhost_selection import earlier_import
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import Caller
@@ -27,6 +23,10 @@ from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.node.broker.security.authorizer import Authorizer, full_name
 from raftmq.protocols.amqp import permissions
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
+from raftmq.server.definitions.rabbitmq.purge_permission import limit_purging
 from raftmq.v1 import exchanges_pb2
 from tests.rabbitmq.exports import exchange, permission, queue, user
 

@@ -7,11 +7,12 @@ from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import ExchangeDeleted
 from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policies import PolicyDeleted
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 
 
 def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list[Event]:
-    """Delete a virtual host. ACL rules remain, as they do when a topic is deleted.
+    """Delete a virtual host with its policies. ACL rules remain, as they do when a topic is deleted.
 
     Raises InvalidArgument, NotFound, or PreconditionFailed if `force` is False and the virtual host has topics, or
     exchanges other than the built-in ones.
@@ -30,4 +31,10 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
             "first, or force the deletion",
             field="name",
         )
-    return [*map(ExchangeDeleted, exchanges), *map(TopicDeleted, topics), virtual_hosts.VirtualHostDeleted(name)]
+    policies = [PolicyDeleted(name, one.name, one.is_operator) for one in image.ranked_policies.get(vhost.prefix, ())]
+    return [
+        *map(ExchangeDeleted, exchanges),
+        *map(TopicDeleted, topics),
+        *policies,
+        virtual_hosts.VirtualHostDeleted(name),
+    ]

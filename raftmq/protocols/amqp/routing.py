@@ -92,7 +92,7 @@ class _Router(Router):
         if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             return Step(name, fitting)
         declared = exchange_of(exchange).arguments.get("alternate-exchange", "")
-        alternate = exchange.alternate or sibling_name(name, declared)
+        alternate = exchange.effective_alternate or sibling_name(name, declared)
         return Step(name, (), alternate if alternate in self.exchanges else "")
 
 

@@ -24,7 +24,7 @@
     reassignments      partition reassignments, as replica moves
     find_coordinator   FindCoordinator
     groups             the classic consumer group protocol; classic_group is the state of one group
-    consumer_protocol  the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
+    consumer_protocol  the KIP-848 consumer group protocol
     offsets            committed offsets, for both protocols
     group_admin        consumer group administration
     authorized_operations  what a client may do with a topic, a group or the cluster

@@ -24,16 +24,23 @@ CONNECTIONS_MAX = 128
 class HttpFrontEnd(FrontEnd):
     """Serves health checks, metrics and the console. Unauthorized clients see only what load balancers need.
 
-    `further` runs on a thread, loads additional pages and returns a function that adds their routes.
+    `further` runs on a thread, loads additional pages and returns a function that adds their routes. `api` does
+    the same for routes that are served even without the console.
     """
 
     allows_anonymous = True
     spare_connections = CONNECTIONS_MAX
 
-    def __init__(self, observed: NodeParts, further: Callable[[], AddRoutes] | None = None) -> None:
+    def __init__(
+        self,
+        observed: NodeParts,
+        further: Callable[[], AddRoutes] | None = None,
+        api: Callable[[], AddRoutes] | None = None,
+    ) -> None:
         self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("http", CONNECTIONS_MAX)
         self._observed = observed
         self._further = further
+        self._api = api
         self._pages: Pages | None = None
         self._server: HttpServer | None = None
 
@@ -58,4 +65,5 @@ class HttpFrontEnd(FrontEnd):
         """Import and build the pages. This would block the event loop for too long, so it runs on a thread."""
         from raftmq.server.observe.endpoints import Pages
 
-        return Pages(self._observed, None if self._further is None else self._further())
+        further, api = (None if load is None else load() for load in (self._further, self._api))
+        return Pages(self._observed, further, api)

@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Collection
 
 from raftmq.cli import output
-from raftmq.cli.commands.rabbitmq.definitions import Definitions
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import Unimplemented
+from raftmq.server.definitions.rabbitmq.exports import Definitions
 
 
 def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:

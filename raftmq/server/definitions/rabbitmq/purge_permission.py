@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftmq.cli.commands.rabbitmq.access_plan import ALTER, DELETE, DESCRIBE, NO_PURGE, READ, AccessPlan
 from raftmq.common.auth.rules import EVERYONE, Resource, Rule, Rules, rights, with_rules
 from raftmq.protocols.amqp.declarations import GROUP
+from raftmq.server.definitions.rabbitmq.access_plan import ALTER, DELETE, DESCRIBE, NO_PURGE, READ, AccessPlan
 
 ALREADY_ALTERS = (
     "the user already has 'alter' on the group amqp, which would extend to queues that it may not both read and "
