@@ -68,6 +68,16 @@ def has_ended(pid: int) -> bool:
     return state in ("Z", "X")
 
 
+def children(pid: int) -> list[int]:
+    """Return the pids of a process's children, or none if there is no /proc."""
+    found = []
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended meanwhile
+            if int(file.read_bytes().rpartition(b")")[2].split()[1]) == pid:
+                found.append(int(file.parent.name))
+    return sorted(found)
+
+
 def _listening_inodes(port: int) -> set[str]:
     inodes = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):

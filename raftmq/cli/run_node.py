@@ -9,10 +9,12 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftmq.common.processes import process_directories
 from raftmq.config.address import Address
 from raftmq.config.locations import (
     BOOTSTRAP_VARIABLE,
@@ -24,7 +26,10 @@ from raftmq.config.locations import (
 )
 
 if TYPE_CHECKING:
-    from raftmq.config import ClusterConfig, NodeConfig, NodeEntry
+    from raftmq.config import ClusterConfig, NodeConfig
+
+STOP_MARGIN_S = 5.0
+"""How much longer than its shutdown timeout a process of a host may take to stop before it is killed."""
 
 
 def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int | None, Path] | None:
@@ -77,10 +82,11 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
         print(f"raftmq: {name} has no effect; did you mean {meant}?", file=sys.stderr)
     try:
         cluster = load_development(options) if config is None else load(config, options)
-        node = cluster.node(node_id or local_node_id(cluster, socket.gethostname()))
+        node = cluster.host(node_id or local_node_id(cluster, socket.gethostname()))
+        _check_process_directories(node)
         if config is None:
             print(_development_summary(node), file=sys.stderr)
-        exit_status = server.run(cluster, node.node_id)
+        exit_status = _supervise(node) if node.additional_processes else server.run(cluster, node.node_id)
     except ConfigError as error:
         from raftmq.cli import exit_codes, output
 
@@ -88,8 +94,34 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
         output.complain(explained.message, explained.hint)
         return server.EXIT_REFUSED
     if exit_status == server.EXIT_NOT_YET:
-        _name_holders(node.entry)
+        _name_holders(node)
     return exit_status
+
+
+def _supervise(host: NodeConfig) -> int:
+    """Run all processes of a host, and return the exit status."""
+    from raftmq.cli.host_supervisor import HostSupervisor
+    from raftmq.server import main as server
+
+    return HostSupervisor(
+        (host.node_id, *host.siblings),
+        partial(server.run, host.cluster),
+        fatal_codes=(server.EXIT_STORAGE_FAILED, server.EXIT_NOT_YET, server.EXIT_REFUSED),
+        stop_timeout_s=host.cluster.timeouts.shutdown_timeout_ms / 1000 + STOP_MARGIN_S,
+    ).run()
+
+
+def _check_process_directories(host: NodeConfig) -> None:
+    """Raise ConfigError if `processes` was lowered while a process still has data, which would take it offline."""
+    stored = process_directories(host.data_directory)
+    if extra := [node for node in stored if node not in host.entry.process_ids]:
+        node = extra[-1]
+        problem = (
+            f"processes: node {host.node_id} must keep running process {node}, whose data is in {stored[node]}. To "
+            f"lower the number, restore the previous setting, run 'raftmq cluster drain {node}' and 'raftmq cluster "
+            f"remove-node {node}', and only then delete that directory"
+        )
+        raise ConfigError("the configuration", [problem])
 
 
 def local_node_id(cluster: ClusterConfig, host_name: str) -> int:
@@ -123,11 +155,11 @@ def _development_summary(node: NodeConfig) -> str:
     )
 
 
-def _name_holders(node: NodeEntry) -> None:
+def _name_holders(host: NodeConfig) -> None:
     """Report which processes hold the node's ports, if a port conflict prevented it from starting."""
     from raftmq.cli import output, port_owners
 
-    for port in node.ports.values():
+    for port in (port for node in (host, *host.additional_processes) for port in node.entry.ports.values()):
         if by := port_owners.holder(port):
             output.complain(
                 f"port {port} is taken by {by}",

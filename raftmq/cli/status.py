@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
 
@@ -31,7 +32,8 @@ _NEW_CLUSTER = 1
 _COLOURS = {Level.HEALTHY: "green", Level.DEGRADED: "yellow", Level.UNAVAILABLE: "red"}
 
 
-def render(snapshot: Snapshot) -> RenderableType:
+def render(snapshot: Snapshot, *, by_process: bool = False) -> RenderableType:
+    """Format the status with one row for each host or, with `by_process`, for each process."""
     cluster, state = snapshot.cluster, health(snapshot)
     colour = f"bold {_COLOURS[state.level]}"
     # The worst reason comes first, for an operator whom an alert has woken; the other reasons follow as a list.
@@ -44,7 +46,9 @@ def render(snapshot: Snapshot) -> RenderableType:
     if move := progress(snapshot.views):
         parts.append(Text(str(move)))
     parts.append(Text())
-    rows = [_node_row(snapshot, node) for node in cluster.nodes]
+    hosts = snapshot.hosts.values()
+    groups = [[process] for host in hosts for process in host] if by_process else hosts
+    rows = [_node_row(snapshot, processes) for processes in groups]
     outsiders = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in cluster.nodes})
     rows += [(node, *("-",) * 2, _state(snapshot, node), *("-",) * 5, _software(snapshot, node)) for node in outsiders]
     parts.append(output.table(f"cluster {cluster.name}", NODE_COLUMNS, rows, markup=True))
@@ -62,16 +66,19 @@ NODE_COLUMNS = (
 )  # fmt: skip
 
 
-def _node_row(snapshot: Snapshot, node: ClusterNodeDescription) -> tuple[object, ...]:
+def _node_row(snapshot: Snapshot, processes: Sequence[ClusterNodeDescription]) -> tuple[object, ...]:
+    """Return the row for one process, or for all processes of a host."""
+    node = processes[0]
     number = node.info.node_id
+    is_controller = any(process.info.node_id == snapshot.cluster.controller for process in processes)
     return (
         number,
         f"{node.info.host}:{node.info.port}",
         escape(node.info.rack) or "-",
-        _node_state(snapshot, node),
-        "leader" if number == snapshot.cluster.controller else "voter" if node.controller_voter else "learner",
-        node.led_partitions,
-        node.replicas,
+        _host_state([_node_state(snapshot, process) for process in processes]),
+        "leader" if is_controller else "voter" if any(process.controller_voter for process in processes) else "learner",
+        sum(process.led_partitions for process in processes),
+        sum(process.replicas for process in processes),
         node.boot_count,
         _disk(node.disk),
         _software(snapshot, number),
@@ -149,6 +156,14 @@ def as_json(snapshot: Snapshot) -> dict[str, object]:
 def _replica_as_json(replica: ReplicaDescription) -> dict[str, object]:
     lag = {str(node): entries for node, entries in replica.lag.items()}
     return {**asdict(replica), "lag": lag, "chain_hash": replica.chain_hash.hex()}
+
+
+def _host_state(states: Sequence[str]) -> str:
+    """Summarize the states of a host's processes, such as "3 up, 1 no answer"."""
+    counts = Counter(states)
+    if len(counts) > 1:
+        return ", ".join(f"{processes} {state}" for state, processes in counts.items())
+    return states[0] if len(states) == 1 else f"{states[0]} ({len(states)} processes)"
 
 
 def _node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:

@@ -10,7 +10,8 @@
 
 Next to each data directory ``data/n1`` are ``data/n1.log``, to which the process's output is appended, and
 ``data/n1.pid``. Only the node writes to the directory itself. A process that another supervisor started is recognised
-by its pid file and its command line, and this supervisor can stop it too.
+by its pid file and its command line, and this supervisor can stop it too. A node with additional processes is started,
+stopped, killed and paused as a whole.
 """
 
 from __future__ import annotations
@@ -197,7 +198,7 @@ class LocalCluster:
             return True
         timeout_ms = self.config.timeouts.shutdown_timeout_ms + STOP_MARGIN_MS
         _signal(pid, signal.SIGTERM)
-        _signal(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
+        _signal_group(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
         if await self._ended(node, pid, timeout_ms / 1000):
             self._forget(node)
             return True
@@ -225,9 +226,11 @@ class LocalCluster:
         """Send SIGKILL to a node, and wait for it to exit. This does nothing if the node is not running."""
         pid = self.pid(node)
         if pid is not None:
-            _signal(pid, signal.SIGKILL)
-            if not await self._ended(node, pid, KILL_MARGIN_MS / 1000):
-                raise SupervisorError(f"node {node} (pid {pid}) did not exit after SIGKILL: its disk may be stuck")
+            children = port_owners.children(pid) if self.config.node(node).siblings else []
+            _signal_group(pid, signal.SIGKILL)
+            for one in (pid, *children):
+                if not await self._ended(node, one, KILL_MARGIN_MS / 1000):
+                    raise SupervisorError(f"node {node} (pid {one}) did not exit after SIGKILL: its disk may be stuck")
         self._forget(node)
 
     def pause(self, node: NodeId) -> None:
@@ -249,9 +252,10 @@ class LocalCluster:
         for an operator.
         """
         awaited = tuple(nodes) if nodes is not None else self.running
+        processes = [number for node in awaited for number in self.config.node(node).entry.process_ids]
 
         def settled(view: _View) -> str:
-            if view.controller and view.live.issuperset(awaited):
+            if view.controller and view.live.issuperset(processes):
                 return ""
             return f"the cluster has not settled (controller: {view.controller or '-'})"
 
@@ -323,7 +327,7 @@ class LocalCluster:
                 return _View(response.controller_node_id, live)
         # A node's certificate may lack the common name that a cluster with ACLs needs to identify the caller.
         if is_unauthenticated and " 200 " in (await self._readyz(node)).partition("\n")[0]:
-            return _View(node, frozenset(self.nodes))
+            return _View(node, frozenset(self.config.process_ids))
         return reason
 
     async def _sign_in(self, node: NodeId, channel: grpc.aio.Channel) -> Metadata:
@@ -412,7 +416,7 @@ class LocalCluster:
         pid = self.pid(node)
         if pid is None:
             raise SupervisorError(f"node {node} is not running")
-        _signal(pid, number)
+        _signal_group(pid, number)
 
     def _exit_report(self, node: NodeId) -> str:
         child = self._children.get(node)
@@ -428,7 +432,13 @@ def _signal(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
+def _signal_group(pid: int, number: signal.Signals) -> None:
+    """Send a signal to a node and its child processes. `start` makes each node the leader of a process group."""
+    with suppress(ProcessLookupError):
+        (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
+
+
 def _refuse_taken_ports(node: NodeConfig) -> None:
-    for address in node.binds:
+    for address in (address for process in (node, *node.additional_processes) for address in process.binds):
         if obstacle := port_owners.obstacle(address):
             raise SupervisorError(f"node {node.node_id} cannot start: {address} {obstacle}")

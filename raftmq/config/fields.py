@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, ValidationInfo
 
@@ -17,6 +17,11 @@ class Model(BaseModel):
         """Return the listening ports among the fields, by key. Advertised ports are not included."""
         keys = [key for key in type(self).model_fields if key.endswith("_port") and not key.startswith("advertised_")]
         return {key: port for key in keys if (port := getattr(self, key)) is not None}
+
+    def with_port_offset(self, offset: int) -> Self:
+        """Return a copy in which all listening and advertised ports are higher by `offset`."""
+        ports = {key: port for key, port in self if key.endswith("_port") and port is not None}
+        return self.model_copy(update={key: port + offset for key, port in ports.items()})
 
 
 def beside_the_file(value: Path, info: ValidationInfo) -> Path:

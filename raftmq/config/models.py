@@ -27,6 +27,7 @@ from pydantic import (
 from raftmq.common.auth.callers import AlternativeNameKind, user_name_problem
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
+from raftmq.common.processes import PROCESSES_MAX, directory_name, process_ids
 from raftmq.common.schema import AGE_MAX_MS
 from raftmq.common.tls import NodeFiles
 from raftmq.common.tls import Tls as ClientFiles
@@ -44,6 +45,7 @@ would only slow the group down."""
 ADMIN_FILE = "admin.pem"
 """The file with the administrator's key and certificate, in the directory of the certificate authority's files."""
 
+NODE_ID_MAX = 2**31 - 1
 KIB = 1024
 MIB = 1024 * KIB
 MESSAGE_OVERHEAD_BYTES = 64 * KIB
@@ -68,7 +70,7 @@ Name = Annotated[str, AfterValidator(_check_name)]
 
 
 class NodeEntry(Model):
-    id: Annotated[int, Field(ge=1, le=2**31 - 1)]
+    id: Annotated[int, Field(ge=1, le=NODE_ID_MAX)]
     """The node's permanent id."""
     host: ReachableHost = "127.0.0.1"
     """The address for clients and peers, which is also used for listening. A name is resolved for each new
@@ -102,6 +104,23 @@ class NodeEntry(Model):
     """Other addresses at which this node dials its peers, such as those of a proxy, as `{ID: "HOST:PORT"}`."""
     listeners: dict[ListenerName, ListenerEntry] | None = None
     """Further listeners by name, each with its own ports, advertised address and security."""
+    processes: Annotated[int, Field(ge=1, le=PROCESSES_MAX)] | None = None
+    """The number of broker processes on this host, by default 1. Each uses one CPU core and has its own `limits`."""
+    port_step: Annotated[int, Field(ge=1, le=65535)] | None = None
+    """The amount by which all ports, including advertised ones, grow from one process to the next. The default is the
+    number of nodes with the same `host`, which is usually 1."""
+
+    @property
+    def process_ids(self) -> range:
+        """The node ids of this host's processes, starting with `id`."""
+        return process_ids(self.id, self.processes or 1)
+
+    def additional_process(self, node_id: int, port_step: int) -> NodeEntry:
+        """Return the settings of one of this host's additional processes."""
+        offset = self.process_ids.index(node_id) * port_step
+        listeners = self.listeners and {name: one.with_port_offset(offset) for name, one in self.listeners.items()}
+        own = {"id": node_id, "data": self.data / directory_name(node_id), "listeners": listeners, "processes": None}
+        return self.with_port_offset(offset).model_copy(update=own)
 
     @property
     def named_listeners(self) -> dict[str, ListenerEntry]:
@@ -393,12 +412,37 @@ class ClusterConfig(Model):
         return hashlib.sha256(text.encode("ascii")).digest()
 
     def node(self, node_id: int) -> NodeConfig:
-        """Return the configuration of a node. Raises ConfigError if the file has no such node."""
-        for entry in self.nodes:
-            if entry.id == node_id:
-                return NodeConfig(self, entry)
-        known = ", ".join(str(entry.id) for entry in self.nodes)
-        raise ConfigError("the configuration", [f"nodes: there is no node {node_id}; there are {known}"])
+        """Return the configuration of a node or an additional process. Raises ConfigError if the file has neither."""
+        found = self.find(node_id)
+        if found is None:
+            known = ", ".join(map(str, self.process_ids))
+            raise ConfigError("the configuration", [f"nodes: there is no node {node_id}; there are {known}"])
+        return found
+
+    def find(self, node_id: int) -> NodeConfig | None:
+        """Return the configuration of a node or an additional process, or None if the file has neither."""
+        entry = next((entry for entry in self.nodes if node_id in entry.process_ids), None)
+        if entry is None:
+            return None
+        if entry.id == node_id:
+            return NodeConfig(self, entry)
+        return NodeConfig(self, entry.additional_process(node_id, self.port_step(entry)), NodeId(entry.id))
+
+    def host(self, node_id: int) -> NodeConfig:
+        """Return the configuration of a host's main process. Raises ConfigError for any other node id."""
+        node = self.node(node_id)
+        if node.parent:
+            problem = f"{node_id} is a process of node {node.parent}; this command must be given node {node.parent}"
+            raise ConfigError("the configuration", [f"nodes: {problem}"])
+        return node
+
+    @property
+    def process_ids(self) -> tuple[NodeId, ...]:
+        """The ids of all nodes, including additional processes, in ascending order."""
+        return tuple(sorted(NodeId(number) for entry in self.nodes for number in entry.process_ids))
+
+    def port_step(self, entry: NodeEntry) -> int:
+        return entry.port_step or sum(other.host == entry.host for other in self.nodes)
 
     def _seed(self) -> list[NodeEntry]:
         return sorted(self.nodes[:CONTROLLER_VOTERS_MAX], key=lambda node: node.id)
@@ -411,10 +455,28 @@ class NodeConfig:
 
     cluster: ClusterConfig
     entry: NodeEntry
+    parent: NodeId = NodeId(0)
+    """For an additional process of a host, the host's main process. Otherwise 0."""
 
     @property
     def node_id(self) -> NodeId:
         return NodeId(self.entry.id)
+
+    @property
+    def host_id(self) -> NodeId:
+        """The id of the main process on this node's host."""
+        return self.parent or self.node_id
+
+    @property
+    def additional_processes(self) -> tuple[NodeConfig, ...]:
+        """The configurations of the processes whose parent this node is."""
+        return tuple(self.cluster.node(number) for number in self.entry.process_ids[1:])
+
+    @property
+    def siblings(self) -> tuple[NodeId, ...]:
+        """The ids of the other processes on this node's host."""
+        on_host = self.cluster.node(self.host_id).entry.process_ids
+        return tuple(NodeId(number) for number in on_host if number != self.node_id)
 
     @property
     def rack(self) -> str:
@@ -427,8 +489,8 @@ class NodeConfig:
 
     @property
     def tls_files(self) -> NodeFiles | None:
-        """The paths of this node's certificates, or None if connections are not encrypted."""
-        return None if self.cluster.tls is None else self.cluster.tls.files(self.node_id)
+        """The paths of the certificates that all processes of the host share, or None without TLS."""
+        return None if self.cluster.tls is None else self.cluster.tls.files(self.host_id)
 
     @property
     def client_bind(self) -> Address:
@@ -482,8 +544,8 @@ class NodeConfig:
 
     def kafka_address(self, node_id: NodeId) -> tuple[str, int] | None:
         """Return the address at which Kafka clients reach a node, or None if the file configures none."""
-        entry = next((node for node in self.cluster.nodes if node.id == node_id), None)
-        if entry is None or entry.kafka_port is None:
+        node = self.cluster.find(node_id)
+        if node is None or (entry := node.entry).kafka_port is None:
             return None
         return entry.advertised_client_host or entry.host, entry.advertised_kafka_port or entry.kafka_port
 
@@ -492,10 +554,12 @@ class NodeConfig:
 
         `key` is one of `ADVERTISED_PORTS`.
         """
-        entry = next((node for node in self.cluster.nodes if node.id == node_id), None)
-        if entry is None or (found := entry.named_listeners.get(listener)) is None or key not in found.ports:
+        node = self.cluster.find(node_id)
+        if node is None or (found := node.entry.named_listeners.get(listener)) is None or key not in found.ports:
             return None
-        return Address(found.advertised_host or entry.host, getattr(found, f"advertised_{key}") or found.ports[key])
+        return Address(
+            found.advertised_host or node.entry.host, getattr(found, f"advertised_{key}") or found.ports[key]
+        )
 
     @property
     def listener_addresses(self) -> tuple[tuple[str, str, int], ...]:
@@ -509,7 +573,7 @@ class NodeConfig:
 
     @property
     def peers(self) -> tuple[NodeId, ...]:
-        return tuple(NodeId(i) for i in sorted(node.id for node in self.cluster.nodes) if i != self.entry.id)
+        return tuple(number for number in self.cluster.process_ids if number != self.entry.id)
 
 
 # -- relations between keys: the functions yield a line for each problem, which begins with the key's path in the file
@@ -520,6 +584,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
         yield "nodes: there must be at least one"
         return
     yield from _duplicates(config.nodes)
+    yield from _process_conflicts(config)
     yield from _unreachable(config)
     yield from _listener_problems(config)
     if config.permissions is not None and config.tls is None:
@@ -556,8 +621,38 @@ def _duplicates(nodes: Sequence[NodeEntry]) -> Iterator[str]:
                 yield f"nodes[{position}].{key}: {value} is already used by node {nodes[first[0]].id}"
 
 
+def _process_conflicts(config: ClusterConfig) -> Iterator[str]:
+    """Report the first id, port or advertised address of each host's additional processes that is not available."""
+    owners = {resource: (node.id, node.id) for node in config.nodes for resource, _ in _resources(node)}
+
+    def conflicts(node: NodeEntry) -> Iterator[str]:
+        for number in node.process_ids[1:]:
+            for resource, port in _resources(node.additional_process(number, config.port_step(node))):
+                if port > 65535 or number > NODE_ID_MAX:
+                    yield f"process {number} would need {resource}, which is too large"
+                elif (owner := owners.setdefault(resource, (node.id, number))) != (node.id, number):
+                    advice = "'port_step' must keep the ports apart" if port else "node ids must be unique"
+                    yield f"process {number} would need {resource}, which node {owner[1]} uses; {advice}"
+
+    for position, node in enumerate(config.nodes):
+        if conflict := next(conflicts(node), None):
+            yield f"nodes[{position}].processes: {conflict}"
+
+
+def _resources(node: NodeEntry) -> Iterator[tuple[str, int]]:
+    """Yield the id and the addresses that a process needs for itself, as text, each with its port or 0."""
+    yield f"id {node.id}", 0
+    addresses = [Address(node.host, port) for port in node.ports.values()]
+    parts: list[tuple[NodeEntry | ListenerEntry, str | None]] = [(node, node.advertised_client_host)]
+    parts += [(listener, listener.advertised_host) for listener in node.named_listeners.values()]
+    for part, host in parts:
+        ports = (getattr(part, f"advertised_{key}") or getattr(part, key) for key in ADVERTISED_PORTS)
+        addresses += [Address(host or node.host, port) for port in ports if port]
+    yield from ((f"the address {address}", address.port) for address in addresses)
+
+
 def _unreachable(config: ClusterConfig) -> Iterator[str]:
-    ids = {node.id for node in config.nodes}
+    ids = set[int](config.process_ids)
     for position, node in enumerate(config.nodes):
         for target in sorted(node.peer_overrides):
             if target not in ids or target == node.id:

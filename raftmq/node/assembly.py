@@ -70,6 +70,7 @@ from raftmq.node.controller.disk_epochs import DiskEpochs
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
+from raftmq.node.controller.process_admission import ProcessAdmission
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
@@ -381,6 +382,7 @@ class NodeCore(ReplicaEvents):
             self._expiry,
             quorum_watch,
             self.dead_letters,
+            ProcessAdmission(config.additional_processes, controller, self.operations, forward),
         )
 
     async def _new_producer_id(self) -> ProducerId:
@@ -447,6 +449,12 @@ class NodeCore(ReplicaEvents):
     def trouble(self) -> str:
         """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
         return self.recovery.trouble or self._control_loop.trouble
+
+    @property
+    def processes_down(self) -> tuple[NodeId, ...]:
+        """This node's additional processes that are in service according to the metadata, but cannot be reached."""
+        own = (number for number, node in self._image.nodes.items() if node.parent == self.me.node and not node.leaving)
+        return tuple(sorted(number for number in own if not self._links.is_connected(number)))
 
     @property
     def missing(self) -> str:

@@ -126,10 +126,11 @@ class Node:
             cluster = config.cluster
             self._security = NodeTls(
                 files,
-                config.node_id,
+                config.host_id,
                 cluster.cluster,
                 accepts_both=cluster.accepts_both,
                 knows_by_certificate=cluster.knows_by_certificate,
+                is_host=self._is_host,
             )
         observed.security = self._security
         self._client_listeners = client_listeners(config, self._security)
@@ -169,7 +170,7 @@ class Node:
 
     def _load_definitions(self) -> Callable[[NodeCore, CallCounts], Coroutine[Any, Any, None]] | None:
         """Read the definitions file, if there is one, and return the function that applies it. Raises ConfigError."""
-        if (file := self._config.cluster.definitions) is None:
+        if (file := self._config.cluster.definitions) is None or self._config.parent:
             return None
         from raftmq.server.definitions.resources import load_resources
         from raftmq.server.definitions.startup import apply_at_start
@@ -386,6 +387,12 @@ class Node:
         if self._node_core is not None and self._driver is not None:
             with self._driver.fatal():
                 self._node_core.on_peer_lost(node, boot)
+
+    def _is_host(self, node: int) -> bool:
+        """Return whether the metadata, or else the configuration, has `node` as the main process of a host."""
+        registered = None if self._node_core is None else self._node_core.controller.image.nodes.get(NodeId(node))
+        known = registered or self._config.cluster.find(node)
+        return known is not None and not known.parent
 
     def _has_removed(self, node: NodeId) -> bool:
         return self._node_core is not None and self._node_core.has_removed(node)

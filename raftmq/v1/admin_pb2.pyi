@@ -95,7 +95,8 @@ class CreateTopicRequest(_message.Message):
     """
     leader_node_id: _builtins.int
     """The preferred leader of all partitions, for a topic whose clients use one node. It is ignored
-    if that node is down or drained. 0 spreads leaders over the nodes.
+    if that node is down or drained. 0 spreads leaders over the nodes. A node with additional
+    processes spreads the leaders over all of them.
     """
     despite_absent_nodes: _builtins.bool
     """Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,

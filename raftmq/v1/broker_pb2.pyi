@@ -1093,6 +1093,7 @@ class NodeInfo(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     FENCED_FIELD_NUMBER: _builtins.int
+    PARENT_NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     host: _builtins.str
     """Where clients reach it."""
@@ -1100,6 +1101,8 @@ class NodeInfo(_message.Message):
     rack: _builtins.str
     fenced: _builtins.bool
     """Its session with the controller lapsed, or it has none."""
+    parent_node_id: _builtins.int
+    """For an additional process of a host, the node id of the host's main process. Otherwise 0."""
     def __init__(
         self,
         *,
@@ -1108,10 +1111,11 @@ class NodeInfo(_message.Message):
         port: _builtins.int = ...,
         rack: _builtins.str = ...,
         fenced: _builtins.bool = ...,
+        parent_node_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fenced", b"fenced", "host", b"host", "node_id", b"node_id", "port", b"port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fenced", b"fenced", "host", b"host", "node_id", b"node_id", "parent_node_id", b"parent_node_id", "port", b"port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,7 +30,13 @@ app.command("upgrade")(operations.upgrade)
 
 @app.command("status")
 @client_command
-async def show_status(target: Target, as_json: JsonOption = False) -> None:
+async def show_status(
+    target: Target,
+    processes: Annotated[
+        bool, typer.Option("--processes", help="Show one row for each process instead of one for each host.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
     """Show nodes, the controller, leaders, in-sync replicas and lag, combined from all nodes.
 
     Exits with code 1 unless the cluster is healthy.
@@ -39,7 +45,7 @@ async def show_status(target: Target, as_json: JsonOption = False) -> None:
     if as_json:
         output.show_json(status.as_json(snapshot))
     else:
-        output.show(status.render(snapshot))
+        output.show(status.render(snapshot, by_process=processes))
     if status.health(snapshot).level is not status.Level.HEALTHY:
         raise typer.Exit(ExitCode.FAILED)
 

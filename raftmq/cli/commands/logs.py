@@ -39,7 +39,7 @@ def logs(
 
 async def _print_logs(config: Path, only: int | None, maximum: int, follow: bool) -> None:
     cluster = LocalCluster(load(config), config_file=config)
-    nodes = cluster.nodes if only is None else (cluster.config.node(only).node_id,)
+    nodes = cluster.nodes if only is None else (cluster.config.host(only).node_id,)
     files = [LogFile(cluster.log_file(node)) for node in nodes]
     if not any(file.path.exists() for file in files):
         raise CommandError(

@@ -105,7 +105,7 @@ async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> Command
 
 async def _down(config: Path, only: int | None) -> None:
     cluster = LocalCluster(load(config), config_file=config)
-    wanted = cluster.nodes if only is None else (cluster.config.node(only).node_id,)
+    wanted = cluster.nodes if only is None else (cluster.config.host(only).node_id,)
     running = tuple(node for node in wanted if node in cluster.running)
     if running:
         await _stop(cluster, running)

@@ -74,13 +74,16 @@ async def add_node(
 
 @client_command
 async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Move all replicas and the controller vote off a node. This also works if the node is down."""
+    """Move all replicas and the controller vote off a node. This also works if the node is down.
+
+    A node's id covers all processes of its host. The id of an additional process drains only that process.
+    """
     await _operate(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
 
 
 @client_command
 async def remove_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Remove a drained node from the cluster permanently. Its data directory can never rejoin."""
+    """Remove a drained node, with all its processes, permanently. Its data directory can never rejoin."""
     await _operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
 
 
@@ -111,7 +114,7 @@ async def move_replica(
 
 @client_command
 async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Rebuild a node's replicas after it lost its disk and was restarted with an empty one."""
+    """Rebuild the replicas of a node's processes after it lost its disk and was restarted with an empty one."""
     await _operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
 
 

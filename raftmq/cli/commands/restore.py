@@ -95,15 +95,16 @@ def restore(
 
 
 def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
-    """Return the nodes to restore on this host. Raises ConfigError, CommandError."""
+    """Return the nodes to restore on this host, with their additional processes. Raises ConfigError, CommandError."""
     if node is not None:
-        return [cluster.node(node).node_id]
+        host = cluster.host(node)
+        return [host.node_id, *host.siblings]
     if len({entry.host for entry in cluster.nodes}) > 1:
         raise CommandError(
             "the nodes of this cluster run on different hosts: use --node to select the one on this host",
             code=ExitCode.USAGE,
         )
-    return [NodeId(entry.id) for entry in cluster.nodes]
+    return list(cluster.process_ids)
 
 
 def _show(backup: Backup, done: list[RestoredNode]) -> None:

@@ -42,6 +42,8 @@ def serve(
 ) -> None:
     """Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.
 
+    With 'processes' in the node's configuration, this starts that many broker processes and restarts any that crashes.
+
     \b
     Exit codes for service managers:
     70  a write or sync failed; investigate before restarting

@@ -12,6 +12,7 @@ from rich.text import Text
 from raftmq.cli import output
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge
+from raftmq.common.processes import process_directories
 
 if TYPE_CHECKING:
     from raftmq.node.storage.verify import Report
@@ -35,8 +36,8 @@ def verify(
 ) -> None:
     """Check a stopped node's data directory, or a backup, for lost or damaged data.
 
-    The check reads everything and changes nothing. The exit code is 0 if the data is intact, 1 if something is lost or
-    damaged, and 2 if the directory cannot be checked.
+    The check reads everything, including the data of the host's additional processes, and changes nothing. The exit
+    code is 0 if the data is intact, 1 if something is lost or damaged, and 2 if the directory cannot be checked.
     """
     # Import lazily, so that other commands start without loading the storage engine.
     from raftmq.cli.commands import backup
@@ -49,14 +50,18 @@ def verify(
         return
     try:
         with output.notices.status(escape(f"reading {directory}")):
-            report = check(directory)
+            reports = [check(one) for one in (directory, *process_directories(directory).values())]
     except StorageRefused as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
+    is_sound = all(report.is_sound for report in reports)
     if as_json:
-        output.show_json(document(report))
+        host, *processes = map(document, reports)
+        more = {"verdict": "sound" if is_sound else "damaged", "processes": processes} if processes else {}
+        output.show_json(host | more)
     else:
-        show(report)
-    if not report.is_sound:
+        for report in reports:
+            show(report)
+    if not is_sound:
         raise typer.Exit(ExitCode.FAILED)
 
 

@@ -34,7 +34,7 @@ Described = TypeVar("Described")
 
 
 def node(wire: broker_pb2.NodeInfo) -> NodeDescription:
-    return NodeDescription(wire.node_id, wire.host, wire.port, wire.rack, wire.fenced)
+    return NodeDescription(wire.node_id, wire.host, wire.port, wire.rack, wire.fenced, wire.parent_node_id)
 
 
 def partition(wire: broker_pb2.PartitionInfo) -> PartitionDescription:

@@ -92,6 +92,24 @@ class Snapshot:
         return sorted(self.silent.keys() - heard)
 
     @property
+    def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
+        """The processes of each host, by the id of its main process, which comes first."""
+        hosts: dict[int, list[ClusterNodeDescription]] = {}
+        for node in sorted(self.cluster.nodes, key=lambda node: node.info.node_id):
+            hosts.setdefault(node.info.parent_node_id or node.info.node_id, []).append(node)
+        return hosts
+
+    def name_hosts(self, nodes: Sequence[int]) -> str:
+        """Name `nodes` like ``name_nodes``, but name a host only once if all of its processes are among them."""
+        labels = {node: str(node) for node in nodes}
+        for host, processes in self.hosts.items():
+            ids = [process.info.node_id for process in processes]
+            if len(ids) > 1 and all(number in labels for number in ids):
+                labels = {node: label for node, label in labels.items() if node not in ids[1:]}
+                labels[host] = f"{host} (all {len(ids)} processes)"
+        return f"node{'' if len(labels) == 1 else 's'} {', '.join(labels.values())}"
+
+    @property
     def views(self) -> Mapping[int, NodeView]:
         """The nodes' reports about themselves. Nodes that run a release without such a report are left out."""
         answers = {} if self.survey is None else self.survey.views
@@ -152,8 +170,10 @@ def health(snapshot: Snapshot) -> Health:
         return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
     if lesser:
         return Health(Level.DEGRADED, tuple(lesser))
+    hosts = len(snapshot.hosts)
+    processes = f" with {len(cluster.nodes)} processes" if len(cluster.nodes) > hosts else ""
     reasons = (
-        f"{count(len(cluster.nodes), 'node')}, controller on node {cluster.controller}",
+        f"{count(hosts, 'node')}{processes}, controller on node {cluster.controller}",
         f"{count(len(partitions), 'partition')} led and in sync" if partitions else "no topics yet",
     )
     return Health(Level.HEALTHY, reasons)
@@ -197,7 +217,7 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     cluster, down = snapshot.cluster, snapshot.away
     if down:
-        yield Finding(f"{name_nodes(down)} down", down[0], is_urgent=True)
+        yield Finding(f"{snapshot.name_hosts(down)} down", down[0], is_urgent=True)
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
         if node not in down:
@@ -222,7 +242,7 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     ]
     if behind:
         on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
-        out = f"with a replica out of sync on {name_nodes(on)}"
+        out = f"with a replica out of sync on {snapshot.name_hosts(on)}"
         yield Finding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
     suspect = sorted(
         {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
@@ -250,11 +270,17 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
         lost = {pair for pair in lost if node not in pair}
 
 
+def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:
+    """Return the reports of main processes. Additional processes have the same certificate and clock."""
+    additional = {node.info.node_id for node in snapshot.cluster.nodes if node.info.parent_node_id}
+    return [(node, view) for node, view in sorted(snapshot.views.items()) if node not in additional]
+
+
 def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
     """Report certificates that expire within `EXPIRES_SOON`. Nothing can connect to a node with an expired
     certificate.
     """
-    for node, view in sorted(snapshot.views.items()):
+    for node, view in _host_views(snapshot):
         if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
             continue
         left = view.certificate_expires - snapshot.taken
@@ -266,7 +292,7 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report nodes whose clock differs from those of the others."""
-    clocks = {node: view.time_ms for node, view in sorted(snapshot.views.items()) if view.time_ms}
+    clocks = {node: view.time_ms for node, view in _host_views(snapshot) if view.time_ms}
     middle = median_low(clocks.values()) if clocks else 0
     for node, time_ms in clocks.items():
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
@@ -291,8 +317,8 @@ def _outside(snapshot: Snapshot) -> Iterator[Finding]:
     known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
-        # `_fatal` reports a missing controller based on all nodes' responses, so this node's own report is left out.
-        reasons = [why for why in unready if not why.startswith("controller:")]
+        # A missing controller and processes that are down are reported from all nodes' responses, not from this one's.
+        reasons = [why for why in unready if not why.startswith(("controller:", "processes:"))]
         yield from (Finding(f"node {node}: {why}", node) for why in reasons)
         if node not in known and not reasons:
             yield Finding(f"node {node} is running, but has not registered with the controller yet", node)

@@ -46,6 +46,8 @@ class NodeDescription:
     rack: str
     fenced: bool
     """Whether the node has no session with the controller, or its session has expired."""
+    parent_node_id: int = 0
+    """For an additional process of a host, the node id of the host's main process. Otherwise 0."""
 
     def __str__(self) -> str:
         return f"node {self.node_id} at {self.host}:{self.port}"

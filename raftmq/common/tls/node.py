@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import grpc
 from grpc import aio
 
 from raftmq.common.frozen import frozen
+from raftmq.common.processes import process_ids
 from raftmq.common.tls import NodeFiles, any_node_name, node_name
 from raftmq.common.tls.diagnosis import needs_plain_text
 from raftmq.common.tls.pem import CertificateError, Pems
@@ -129,11 +130,17 @@ class NodeTls(ServerTls):
         *,
         accepts_both: bool = False,
         knows_by_certificate: bool = True,
+        is_host: Callable[[int], bool] = lambda node: True,
     ) -> None:
-        """Load the node's certificates. Raises CertificateError."""
+        """Load the node's certificates. Raises CertificateError.
+
+        A host's certificate also identifies its additional processes. `is_host` returns whether an id is known to
+        belong to a host of its own, which no other host's certificate can then claim.
+        """
         super().__init__(files, accepts_both=accepts_both, knows_by_certificate=knows_by_certificate)
         self.name = node_name(node, cluster)
         self._cluster = cluster
+        self._is_host = is_host
         self._any_node = re.compile(re.escape(any_node_name(cluster)).replace("node", r"node(-\d+)?", 1))
         if self.name not in [name.lower() for name in self.certificate.names]:
             raise CertificateError(
@@ -169,7 +176,9 @@ class NodeTls(ServerTls):
     def _is_node(self, names: Names, node: int | None) -> bool:
         if node is None:
             return any(map(self._any_node.fullmatch, names or ()))
-        return node_name(node, self._cluster) in (names or ())
+        if node_name(node, self._cluster) in (names or ()):
+            return True
+        return any(node in process_ids(host) for host in self.nodes_of(names)) and not self._is_host(node)
 
     def nodes_of(self, names: Names) -> frozenset[int]:
         """Return the node ids that a certificate names, normally one. A plain-text connection has none."""

@@ -7,6 +7,8 @@ an earlier one worse:
 2. **Disks**: all disks are equally full, within `BAND`. A difference that is small for the disks does not count.
 3. **Nodes** hold equally many replicas.
 
+No move puts two replicas of a partition on one host.
+
 So the search terminates, and planning again after the plan is applied finds nothing to move. To even out disk usage, it
 moves replicas whose size is close to the difference. To even out the number of replicas, it moves the smallest ones.
 
@@ -110,7 +112,8 @@ class _Draft:
     ) -> None:
         nodes = {number: node for number, node in sorted(image.nodes.items()) if not (node.fenced or node.leaving)}
         self.disks = {number: node.id for number, node in nodes.items()}
-        self._racks = {number: (node.rack, 0 if node.rack else number) for number, node in nodes.items()}
+        self._hosts = {number: node.host_id for number, node in nodes.items()}
+        self._racks = {number: (node.rack, 0 if node.rack else node.host_id) for number, node in nodes.items()}
         self._target_nodes = [number for number in nodes if number not in measured.short]
         self._size = measured.size
         self.before: dict[GroupId, PartitionRecord] = {}
@@ -143,7 +146,13 @@ class _Draft:
             insort(self._held[replica.node], (size, group))
 
     def _measure_disks(self, free: Mapping[NodeId, int]) -> None:
-        known = {node: self._bytes[node] + free[node] for node in self._held if free.get(node)}
+        """Compute each node's capacity. The processes of a host share one disk, so each gets an equal part of it."""
+        processes, used = Counter(self._hosts.values()), Counter[NodeId]()
+        for node, host in self._hosts.items():
+            used[host] += self._bytes[node]
+        known = {
+            node: (used[host] + free[node]) // processes[host] for node, host in self._hosts.items() if free.get(node)
+        }
         usual = sum(known.values()) // len(known) if known else CAPACITY_UNKNOWN
         self._capacity = {node: max(1, known.get(node, usual)) for node in self._held}
         self._average = sum(self._bytes.values()) / max(1, sum(self._capacity.values()))
@@ -168,7 +177,8 @@ class _Draft:
             (self._count[target], -self._count[source], target, source)
             for source in sources
             for target in self._target_nodes
-            if in_racks[self._racks[target]] <= in_racks[self._racks[source]] - 2 and self._has_room(target, size)
+            if in_racks[self._racks[target]] <= in_racks[self._racks[source]] - 2
+            and self._may_move(size, group, source, target)
         ]
         if not pairs:
             return False
@@ -264,6 +274,8 @@ class _Draft:
         nodes = self.after[group]
         if target in nodes or not self._has_room(target, size):
             return False
+        if any(self._hosts[node] == self._hosts[target] for node in nodes if node != source):
+            return False
         rack, to_rack = self._racks[source], self._racks[target]
         if rack == to_rack:
             return True
@@ -284,7 +296,8 @@ class _Draft:
     def moves(self) -> Iterator[PlannedMove]:
         """Yield the replica moves that turn the current assignment into this planned one.
 
-        Each replica moves at most once, however often the search moved it.
+        Each replica moves at most once, however often the search moved it. A host that keeps a replica passes it on
+        between its own processes, so the moves keep the replicas on different hosts in whatever order they run.
         """
         for group, after in self.after.items():
             now = [replica.node for replica in self.before[group].replicas]
@@ -293,7 +306,10 @@ class _Draft:
                 leaving = [node for node in now if node not in after]
                 source, target = min(
                     ((source, target) for source in leaving for target in missing),
-                    key=lambda pair: self._crowding([pair[1] if node == pair[0] else node for node in now]),
+                    key=lambda pair: (
+                        self._hosts[pair[0]] != self._hosts[pair[1]],
+                        self._crowding([pair[1] if node == pair[0] else node for node in now]),
+                    ),
                 )
                 now[now.index(source)] = target
                 missing.remove(target)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 from enum import IntEnum
 from typing import Any, get_args
 
@@ -47,6 +47,13 @@ class NodeRegistered:
     """The node's rack, or "" if it has none."""
     max_cluster_version: int
     """Highest version of commands and events that the node understands."""
+    parent: NodeId = field(default=NodeId(0), kw_only=True)
+    """For an additional process of a host, the host's main process. Otherwise 0."""
+
+    @property
+    def host_id(self) -> NodeId:
+        """The id of the main process on this node's host."""
+        return self.parent or self.id.node
 
 
 @frozen

@@ -384,12 +384,22 @@ class MetadataImage:
     def _register(self, event: events.NodeRegistered) -> MetadataImage:
         known = self.nodes.get(event.id.node)
         registration = _fields_of(event)
-        # A new node is not fenced: its registration shows that it is running.
-        node = NodeRecord(**registration, fenced=False) if known is None else replace(known, **registration)
+        if known is None:
+            # A new node is not fenced: its registration shows that it is running. A drained host stays drained.
+            parent = self.nodes.get(event.parent)
+            node = NodeRecord(**registration, fenced=False, leaving=parent is not None and parent.leaving)
+        else:
+            node = replace(known, **registration)
         return replace(self, nodes=with_changes(self.nodes, {event.id.node: node}))
 
     def _with_node(self, node: NodeId, **changes: Any) -> MetadataImage:
         return replace(self, nodes=with_changes(self.nodes, {node: replace(self.nodes[node], **changes)}))
+
+    def _with_leaving(self, node: NodeId, leaving: bool) -> MetadataImage:
+        """Mark a node and its additional processes as drained, or as in service."""
+        covered = {number: known for number, known in self.nodes.items() if node in (number, known.parent)}
+        changed = {number: replace(known, leaving=leaving) for number, known in covered.items()}
+        return replace(self, nodes=with_changes(self.nodes, changed))
 
     def _create(self, event: events.TopicCreated) -> MetadataImage:
         fits(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
@@ -462,7 +472,7 @@ class MetadataImage:
                 return image
             # The node reports the new disk's boot count when it registers.
             return image._with_node(event.node, id=event.replica, boot_count=BootCount(0))
-        return image._with_node(event.node, leaving=event.kind is OperationKind.DRAIN_NODE)
+        return image._with_leaving(event.node, event.kind is OperationKind.DRAIN_NODE)
 
     def _begin_move(self, move: events.MoveBegun) -> MetadataImage:
         partition = self._known(move, move.group)
@@ -482,7 +492,7 @@ class MetadataImage:
         state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
         image = self._with_operation(replace(known, state=state, reason=event.reason, ended_ms=event.wall_ms))
         if event.is_cancelled and known.kind is OperationKind.DRAIN_NODE and known.node in self.nodes:
-            return image._with_node(known.node, leaving=False)
+            return image._with_leaving(known.node, False)
         return image
 
     def _with_operation(self, operation: OperationRecord) -> MetadataImage:

@@ -11,7 +11,7 @@ from raftmq.common.ids import NodeId, ProducerId
 from raftmq.core.metadata.events import Event, NodeFenced, NodeRegistered, NodeUnfenced, ProducerIdsAllocated
 from raftmq.core.metadata.image import MetadataImage, NodeRecord
 from raftmq.core.metadata.validation import check_range
-from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownNode
+from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, UnknownNode
 
 REMOVED_FIELD = "id.store"
 PRODUCER_ID_BLOCK = 1000
@@ -30,7 +30,8 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
     """Register a node with its id and addresses. Returns no events if the image has the same registration already.
 
     Raises InvalidArgument, or PreconditionFailed: the node id is registered with another disk, the disk was removed
-    from the cluster or is an older copy, or the node does not understand the cluster version.
+    from the cluster or is an older copy, the node has changed hosts, or it does not understand the cluster version.
+    Raises NotReady for an additional process whose parent has not registered yet.
     """
     _check_registration(event)
     if event.max_cluster_version < image.cluster_version:
@@ -42,8 +43,16 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
     known = image.nodes.get(event.id.node)
     if event.id in image.removed:
         raise was_removed(event.id.node)
+    if event.parent:
+        _check_parent(image, event)
     if known is None:
         return [event]
+    if known.parent != event.parent:
+        raise PreconditionFailed(
+            f"node {event.id.node} must stay {_role(known)}, because its replicas were placed for that host, but it "
+            f"now runs as {_role(event)}. Drain and remove it first",
+            field="parent",
+        )
     if known.id != event.id:
         raise PreconditionFailed(
             f"node {event.id.node} is registered with store id {known.id.store:x}, but now reports "
@@ -59,6 +68,21 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
     # Replaying the event shows whether anything changes. A comparison of fields would have to be extended with each new
     # field.
     return [] if image.replay(event).nodes == image.nodes else [event]
+
+
+def _check_parent(image: MetadataImage, event: NodeRegistered) -> None:
+    parent = image.nodes.get(event.parent)
+    if parent is None and not image.has_removed(event.parent):
+        raise NotReady(f"node {event.parent} must register before its additional process {event.id.node}")
+    if parent is None or parent.parent:
+        raise PreconditionFailed(
+            f"node {event.parent} must be a host of this cluster before node {event.id.node} can join as its process",
+            field="parent",
+        )
+
+
+def _role(node: NodeRegistered) -> str:
+    return f"a process of node {node.parent}" if node.parent else "a host of its own"
 
 
 def was_removed(node: NodeId) -> PreconditionFailed:

@@ -4,6 +4,9 @@ uses these functions to decide whether an operation may begin, which replicas it
 As in ``topics``, the functions only return events, and an error names the field of the request. Facts that are not in
 the metadata image (which disk answers at an address, which replicas are in sync) are passed as arguments.
 
+An operation on a node covers its additional processes (``hosts``), so a host is drained, removed, repaired and returned
+to service as one unit. An operation on an additional process covers only that process.
+
 **Disks are declared lost** when partitions that lost their majority are recovered without them:
 
     node 2, disk a  ──>  removed: disk a          the disk is no member any more, and cannot come back
@@ -17,6 +20,7 @@ as events that every version of raftmq knows.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import islice
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId
@@ -32,6 +36,7 @@ from raftmq.core.metadata.events import (
     OperationKind,
     OperationStarted,
 )
+from raftmq.core.metadata.hosts import host_of, on_same_host, with_processes
 from raftmq.core.metadata.image import (
     VACANT,
     Load,
@@ -97,6 +102,11 @@ def add_node(
         )
     if known is not None and not known.leaving:
         raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
+    if known is not None and (parent := image.nodes.get(known.parent)) is not None and parent.leaving:
+        raise PreconditionFailed(
+            f"node {node} is a process of node {known.parent}, which is drained and must be added first",
+            field="node_id",
+        )
     if answered in image.removed:
         raise PreconditionFailed(
             f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
@@ -116,11 +126,12 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     if known.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
     _refuse_last(image, node)
-    held = _held(image, lambda replica: replica.node == node)
-    target_nodes = _target_nodes(image, node)
+    held = _held(image, lambda replica: _covers(image, node, replica))
+    target_hosts = {host_of(image, target) for target in _target_nodes(image, node)}
     for topic, partition in held:
-        _healthy(topic, partition, node, in_sync, "node_id")
-        if not _can_move(partition, target_nodes):
+        source = next(replica for replica in partition.replicas if _covers(image, node, replica))
+        _healthy(topic, partition, source.node, in_sync, "node_id")
+        if not _can_move(image, partition, source, target_hosts):
             raise PreconditionFailed(
                 f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
                 f"every other node is down or drained: add or start another node first, to keep {topic.replicas} "
@@ -131,7 +142,7 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
 
 
 def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
-    """Remove a drained node from the cluster.
+    """Remove a drained node from the cluster, with one operation for each of its processes.
 
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
@@ -139,7 +150,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     _refuse_busy(image, node)
     if not known.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
-    if held := _held(image, lambda replica: replica.node == node, is_coming_too=True):
+    if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
         topic, partition = held[0]
         raise PreconditionFailed(
             f"node {node} holds or is receiving {len(held)} replicas (for example of partition {partition.partition} "
@@ -147,11 +158,35 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
             field="node_id",
         )
     _refuse_last(image, node)
-    peer = known.peer_host, known.peer_port
-    return [_started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)]
+    return _numbered(
+        _started(image, OperationKind.REMOVE_NODE, one.id.node, wall_ms, one.id, peer=(one.peer_host, one.peer_port))
+        for one in with_processes(image, node)
+    )
 
 
-def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int) -> list[Event]:
+def repair_host(
+    image: MetadataImage, node: NodeId, answered: Mapping[NodeId, ReplicaId], in_sync: InSync, wall_ms: int
+) -> list[Event]:
+    """Start one repair for each process of `node` that has lost its disk. Raises the errors of ``repair_node``.
+
+    `answered` has the disk that each process now reports.
+    """
+    _node(image, node, "node_id")
+    damaged = [
+        number
+        for number, disk in sorted(answered.items())
+        if _node(image, number, "node_id").id != disk or _lost(image, disk)
+    ]
+    return _numbered(
+        started
+        for number in damaged or [node]
+        for started in repair_node(image, number, answered[number], in_sync, wall_ms)
+    )
+
+
+def repair_node(
+    image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int
+) -> list[OperationStarted]:
     """Start repairing a node by replacing its earlier disks with the one that it now reports (`answered`).
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
@@ -166,7 +201,7 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
         )
     if answered in image.removed:
         raise PreconditionFailed(f"the disk of node {node} was removed from the cluster", field="node_id")
-    lost = _held(image, lambda replica: replica.node == node and replica != answered)
+    lost = _lost(image, answered)
     if known.id == answered and not lost:
         raise PreconditionFailed(
             f"node {node} still has its registered disk, so there is nothing to repair", field="node_id"
@@ -202,6 +237,12 @@ def move_replica(
     if any(replica.node == target for replica in partition.replicas_after):
         raise AlreadyExists(
             f"node {target} already holds a replica of partition {number} of {topic_name}", field="to_node_id"
+        )
+    if neighbour := on_same_host(image, partition.replicas, source, target):
+        raise PreconditionFailed(
+            f"replicas must be on different hosts, but node {target} shares its host with node {neighbour}, which "
+            f"holds a replica of partition {number} of {topic_name}",
+            field="to_node_id",
         )
     if to.fenced:
         raise PreconditionFailed(f"node {target} is down, so it cannot receive a replica", field="to_node_id")
@@ -263,22 +304,25 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
     not delay the others.
     """
     is_repair, target_nodes = operation.kind is OperationKind.REPAIR_NODE, _target_nodes(image, operation.node)
-    nodes = [Candidate(node.id, node.rack, node.id.node not in target_nodes) for node in image.nodes.values()]
+    target_hosts = {host_of(image, target) for target in target_nodes}
+    nodes = [Candidate(one.id, one.rack, one.id.node not in target_nodes, one.parent) for one in image.nodes.values()]
     held: dict[NodeId, Load] = {}
     for _, partition in left(image, operation):
-        if partition.move is not None or not (is_repair or _can_move(partition, target_nodes)):
+        if partition.move is not None:
+            continue
+        source = next(replica for replica in partition.replicas if _is_to_go(image, operation, replica))
+        if not (is_repair or _can_move(image, partition, source, target_hosts)):
             continue
         if is_repair:
             known = image.nodes.get(operation.node)
             target = None if known is None else known.id
         else:
             held = held or dict(image.loads)
-            kept = [replica.node for replica in partition.replicas if replica.node != operation.node]
+            kept = [replica.node for replica in partition.replicas if replica != source]
             target = substitute(nodes, kept, held)
             if target is not None:
                 held[target.node] = Load(held.get(target.node, Load()).replicas + 1)
         if target is not None:
-            source = next(replica for replica in partition.replicas if _is_to_go(image, operation, replica))
             yield MoveBegun(operation.id, partition.group, source, target)
 
 
@@ -339,7 +383,7 @@ def done_at(image: MetadataImage, operation: OperationRecord) -> str:
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
         return _way_back(node)
-    is_empty = image.groups and not _held(image, lambda replica: replica.node == node, is_coming_too=True)
+    is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
     if operation.kind is OperationKind.ADD_NODE and is_empty:
         return f"node {node} gets new topics, and holds nothing yet: 'raftmq cluster balance' gives it its share"
     return ""
@@ -376,6 +420,11 @@ def _started(
     return OperationStarted(
         image.next_operation_id, kind, node, replica, group, to_node, peer[0], peer[1], moves, wall_ms
     )
+
+
+def _numbered(operations: Iterable[OperationStarted]) -> list[Event]:
+    """Give consecutive ids to operations that were all derived from the same image."""
+    return [replace(started, operation=started.operation + position) for position, started in enumerate(operations)]
 
 
 def check_address(peer_host: str, peer_port: int) -> None:
@@ -421,33 +470,46 @@ def _held(
 
 
 def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
-    if replica.node != operation.node:
-        return False
+    if operation.kind is OperationKind.DRAIN_NODE:
+        return _covers(image, operation.node, replica)
     known = image.nodes.get(operation.node)
-    return operation.kind is OperationKind.DRAIN_NODE or known is None or replica != known.id
+    return replica.node == operation.node and (known is None or replica != known.id)
+
+
+def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
+    """Return whether a replica is on `node` or on one of its additional processes."""
+    return node in (replica.node, host_of(image, replica.node))
+
+
+def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Return the partitions with a replica on an earlier disk of the node that now has `disk`."""
+    return _held(image, lambda replica: replica.node == disk.node and replica != disk)
 
 
 def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
     """Return the nodes that may receive the replicas of the node `leaving`."""
-    return frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving)) - {leaving}
+    live = frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving))
+    return live - {known.id.node for known in with_processes(image, leaving)}
 
 
-def _can_move(partition: PartitionRecord, target_nodes: frozenset[NodeId]) -> bool:
+def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
     """Whether ``substitute`` would find a node. Cheaper: a node may hold thousands of replicas that none can take."""
-    return not target_nodes <= {replica.node for replica in partition.replicas}
+    return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
 
 
 def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
     for running in image.running():
-        if running.node == node and running.kind is not OperationKind.MOVE_REPLICA:
+        overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
+        if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
-                f"operation {running.id} ({running.kind.name}) is in progress for node {node}", field="node_id"
+                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}", field="node_id"
             )
 
 
 def _refuse_last(image: MetadataImage, node: NodeId) -> None:
-    staying = [known for known in image.nodes.values() if not known.leaving and known.id.node != node]
-    least = min(VOTERS_LEAST, len(image.nodes))
+    hosts = [known for known in image.nodes.values() if not known.parent]
+    staying = [known for known in hosts if not known.leaving and known.id.node != node]
+    least = min(VOTERS_LEAST, len(hosts))
     if len(staying) < least:
         raise PreconditionFailed(
             f"only {len(staying)} nodes would remain, but the controller needs {least}: add a node first",
@@ -513,7 +575,7 @@ def give_up(
             add(_vacated(image, known, wall_ms))
     for group, members in sorted(left.items()):
         found = image.partition(group)
-        add([] if found is None else _reassigned(found[1], frozenset(members)))
+        add([] if found is None else _reassigned(image, found[1], frozenset(members)))
     return decided
 
 
@@ -526,7 +588,7 @@ def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Col
     return is_moved or operation.node in nodes or operation.to_node in nodes
 
 
-def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
+def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
     """Reassign a partition that lost disks to its surviving replicas and to vacant placeholders.
 
     This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
@@ -535,8 +597,9 @@ def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[
     has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
     before = partition.replicas_after if has_moved else partition.replicas
     if not left.intersection(before):  # no replica is left: the partition restarts on other disks
-        nodes = {replica.node for replica in left}
-        before = (*sorted(left), *(replica for replica in before if replica.node not in nodes))[: len(before)]
+        hosts = {host_of(image, replica.node) for replica in left}
+        elsewhere = (replica for replica in before if host_of(image, replica.node) not in hosts)
+        before = (*sorted(left), *elsewhere)[: len(before)]
     after = tuple(replica if replica in left else ReplicaId(replica.node, VACANT) for replica in before)
     return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
 
@@ -547,6 +610,6 @@ def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Even
     why = f"the disk was given up: 'raftmq cluster repair-node {node}' takes another"
     vacant = NodeRegistered(
         ReplicaId(node, VACANT), BootCount(0), known.host, known.client_port, *peer, known.http_port, known.rack,
-        known.max_cluster_version,
+        known.max_cluster_version, parent=known.parent,
     )  # fmt: skip
     return [removed, OperationEnded(removed.operation, False, why, wall_ms), vacant, NodeFenced(node)]

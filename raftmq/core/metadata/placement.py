@@ -1,26 +1,27 @@
 """Which nodes get replicas, which replicas should lead, and which nodes vote on the metadata. Pure functions.
 
-**Replicas** of a new partition are chosen by these rules, the most important first: they are on distinct nodes; they
+**Replicas** of a new partition are chosen by these rules, the most important first: they are on distinct hosts; they
 are in as many racks as possible; racks and nodes hold equally many replicas, counting those that they hold already; and
 preferred leaders are spread evenly over the nodes. A node that is down gets a replica only if there are too few others.
 
 **Leadership** moves back to the preferred replica only if that replica is in sync, and its node is not fenced and has
 had an unbroken session for `SESSION_MIN_MS`.
 
-**Voters** of the controller's group are up to five nodes; when their number grows, it grows to an odd number. All other
-nodes are learners. A node becomes a voter only after it has caught up with the metadata log. A voter that leaves, or
-whose disk was replaced, loses its vote only when another node takes over.
+**Voters** of the controller's group are up to five nodes on distinct hosts; when their number grows, it grows to an odd
+number. All other nodes are learners. A node becomes a voter only after it has caught up with the metadata log. A voter
+that leaves, or whose disk was replaced, loses its vote only when another node takes over.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import lcm
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
+from raftmq.core.metadata.hosts import host_of
 from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
@@ -33,9 +34,24 @@ class Candidate:
 
     id: ReplicaId
     rack: str = ""
-    """The node's rack. If it is empty, the node counts as a rack of its own."""
+    """The node's rack. If it is empty, the node's host counts as a rack of its own."""
     fenced: bool = False
     """A fenced node gets no replicas."""
+    parent: NodeId = NodeId(0)
+    """For an additional process of a host, the host's main process. Otherwise 0."""
+
+    @property
+    def host_id(self) -> NodeId:
+        return self.parent or self.id.node
+
+    @property
+    def failure_domain(self) -> tuple[str, int]:
+        """A key that is equal for the nodes of one rack or, without racks, of one host."""
+        return self.rack, 0 if self.rack else self.host_id
+
+
+def count_hosts(nodes: Iterable[Candidate]) -> int:
+    return len({node.host_id for node in nodes})
 
 
 Assignment = tuple[ReplicaId, ...]
@@ -45,7 +61,7 @@ Assignment = tuple[ReplicaId, ...]
 def eligible(
     nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
 ) -> list[Candidate]:
-    """Return the nodes that may get a new partition's replicas: all live nodes, plus down nodes if too few are up.
+    """Return the nodes that may get a new partition's replicas: all live nodes, plus down hosts if too few are up.
 
     A partition works with a majority of its replicas, so a node that is down does not stop the creation of a topic.
     The node creates its replicas when it returns, and catches up like any follower that was down.
@@ -54,15 +70,22 @@ def eligible(
     majority, because the suspicion may be wrong. Raises NotEnoughReplicas if no majority of the replicas would be up.
     """
     fenced = sorted(node.id.node for node in nodes if node.fenced)
-    live, needed = len(nodes) - len(fenced), majority(replication_factor)
+    live, needed = count_hosts(node for node in nodes if not node.fenced), majority(replication_factor)
     if live < needed:
         raise NotEnoughReplicas(
             f"a partition with {replication_factor} replicas needs {needed} nodes that are up, not {live}"
             + (f" (nodes {fenced} are down)" if fenced else "")
         )
-    ranked = sorted(nodes, key=lambda node: (node.fenced, node.id.node in unreachable, node.id))
-    reachable = sum(not node.fenced and node.id.node not in unreachable for node in nodes)
-    return [replace(node, fenced=False) for node in ranked[: max(reachable, replication_factor)]]
+
+    def state(node: Candidate) -> tuple[bool, bool]:
+        return node.fenced, node.id.node in unreachable
+
+    ranked = sorted(nodes, key=lambda node: (state(node), node.id))
+    best: dict[NodeId, tuple[bool, bool]] = {}  # the state of each host's healthiest process, healthiest host first
+    for node in ranked:
+        if not any(state(node)) or len(best) < replication_factor:
+            best.setdefault(node.host_id, state(node))
+    return [replace(node, fenced=False) for node in ranked if best.get(node.host_id) == state(node)]
 
 
 def place(
@@ -70,16 +93,16 @@ def place(
 ) -> list[Assignment]:
     """Choose nodes for the replicas of `partitions` new partitions. Nodes that are not in `already` hold no replicas.
 
-    Raises NotEnoughReplicas if fewer than `replication_factor` nodes are live (not fenced).
+    Raises NotEnoughReplicas if fewer than `replication_factor` hosts have a live (not fenced) node.
     """
     assert partitions >= 1
     assert replication_factor >= 1
     live = [node for node in nodes if not node.fenced]
     assert len({node.id.node for node in live}) == len(live), "a node has one disk at a time"
-    if len(live) < replication_factor:
+    if count_hosts(live) < replication_factor:
         fenced = sorted(node.id.node for node in nodes if node.fenced)
         raise NotEnoughReplicas(
-            f"{replication_factor} replicas need as many live nodes, but there are only {len(live)}"
+            f"{replication_factor} replicas need as many live nodes, but there are only {count_hosts(live)}"
             + (f" (nodes {fenced} are fenced)" if fenced else "")
         )
     spread = _Spread(live, already)
@@ -105,24 +128,35 @@ def place_on(
         if not len(ids) == len(by_id.keys() & ids) == replication_factor:
             problem = f"each partition needs {replication_factor} different nodes out of {sorted(by_id)}"
             raise InvalidArgument(problem, field="assignments")
-        eligible([by_id[node] for node in ids], replication_factor)
+        chosen = [by_id[node] for node in ids]
+        if count_hosts(chosen) < replication_factor:
+            problem = f"replicas must be on different hosts, but nodes {list(ids)} include two processes of one host"
+            raise InvalidArgument(problem, field="assignments")
+        eligible(chosen, replication_factor)
     return [tuple(by_id[node].id for node in ids) for ids in wanted]
 
 
-def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:
+def led_by(
+    node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment], already: Mapping[NodeId, Load] | None = None
+) -> list[Assignment]:
     """Return the replica placement `placed` with `node` as the preferred leader of every partition.
 
-    Nothing changes unless `node` is a live member of `nodes`. In a partition where it has no replica, it replaces one
-    in its own rack, or else the last one, so that no rack is lost.
+    If `node` has additional processes, each partition goes to the process that leads the fewest, counting those in
+    `already`. Nothing changes unless one of them is a live member of `nodes`. In a partition where the leader has no
+    replica, it replaces the one on its own host, or else one in its own rack, or else the last one.
     """
-    wanted = next((one for one in nodes if one.id.node == node and not one.fenced), None)
-    if wanted is None:
+    processes = [one for one in nodes if node and node in (one.id.node, one.parent) and not one.fenced]
+    if not processes:
         return list(placed)
-    neighbours = {one.id for one in nodes if one.rack and one.rack == wanted.rack}
+    leaders = {one.id: (already or {}).get(one.id.node, Load()).leaders for one in processes}
+    same_host = {one.id for one in nodes if one.host_id == processes[0].host_id}
+    same_rack = {one.id for one in nodes if one.failure_domain == processes[0].failure_domain}
 
     def led(replicas: Assignment) -> Assignment:
-        leaving = max(reversed(replicas), key=lambda replica: (replica == wanted.id, replica in neighbours))
-        return (wanted.id, *(replica for replica in replicas if replica != leaving))
+        leader = min(leaders, key=lambda replica: (leaders[replica], replica not in replicas, replica))
+        leaders[leader] += 1
+        leaving = max(reversed(replicas), key=lambda replica: (replica in same_host, replica in same_rack))
+        return (leader, *(replica for replica in replicas if replica != leaving))
 
     return [led(replicas) for replicas in placed]
 
@@ -133,11 +167,12 @@ def substitute(
     """Choose the node for a replacement replica, in a partition whose other replicas stay on the nodes `kept`.
 
     It picks the rack with the fewest kept replicas, and in that rack the node with the fewest replicas overall. Returns
-    None if every live node holds a replica of the partition.
+    None if every host with a live node keeps a replica of the partition.
     """
-    racks = {node.id.node: (node.rack, 0 if node.rack else node.id.node) for node in nodes}
+    racks = {node.id.node: node.failure_domain for node in nodes}
     taken = [racks[node] for node in kept if node in racks]
-    fit = [node.id for node in nodes if not node.fenced and node.id.node not in kept]
+    hosts = {node.host_id for node in nodes if node.id.node in kept}
+    fit = [node.id for node in nodes if not node.fenced and node.host_id not in hosts]
     return min(
         fit,
         key=lambda replica: (taken.count(racks[replica.node]), already.get(replica.node, Load()).replicas, replica),
@@ -147,7 +182,7 @@ def substitute(
 
 class _Spread:
     """Chooses the nodes of a partition one after the other. It takes the racks that hold the fewest replicas of the
-    partition, of these the least loaded rack, and in that rack the least loaded node.
+    partition, of these the least loaded rack, and in that rack the least loaded node on a host without a replica.
 
     Racks must be balanced before nodes: choosing the least loaded *nodes* first can leave all empty nodes in one rack,
     and a partition should not have several replicas in one rack. Ties are broken by name and id, so the order of
@@ -157,8 +192,9 @@ class _Spread:
     def __init__(self, nodes: Sequence[Candidate], already: Mapping[NodeId, Load]) -> None:
         self._racks: dict[tuple[str, int], list[ReplicaId]] = {}
         for node in nodes:
-            rack = (node.rack, 0 if node.rack else node.id.node)
-            self._racks.setdefault(rack, []).append(node.id)
+            self._racks.setdefault(node.failure_domain, []).append(node.id)
+        self._host = {node.id: node.host_id for node in nodes}
+        self._hosts_in = {rack: {self._host[member] for member in members} for rack, members in self._racks.items()}
         self._load = {node.id: already.get(node.id.node, Load()).replicas for node in nodes}
         # Racks are compared by their replicas per node. The weights scale this quotient to an integer.
         scale = lcm(*(len(members) for members in self._racks.values()))
@@ -168,16 +204,18 @@ class _Spread:
     def choose(self, replication_factor: int) -> Assignment:
         chosen: list[ReplicaId] = []
         taken = dict.fromkeys(self._racks, 0)
+        hosts: set[NodeId] = set()
         for _ in range(replication_factor):
             rack = min(
-                (rack for rack, members in self._racks.items() if taken[rack] < len(members)),
+                (rack for rack in self._racks if not self._hosts_in[rack] <= hosts),
                 key=lambda rack: (taken[rack], self._rack_load[rack] * self._weight[rack], rack),
             )
             node = min(
-                (member for member in self._racks[rack] if member not in chosen),
+                (member for member in self._racks[rack] if self._host[member] not in hosts),
                 key=lambda member: (self._load[member], member),
             )
             chosen.append(node)
+            hosts.add(self._host[node])
             taken[rack] += 1
             self._rack_load[rack] += 1
             self._load[node] += 1
@@ -341,12 +379,14 @@ def plan_voters(
 def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:
     staying = [node for node in image.nodes.values() if not node.leaving and not is_vacant(node.id)]
     kept = frozenset(voter for voter in voters if _stays(image, voter))
-    room = min(VOTERS_MAX, len({node.id for node in staying} | kept))
+    voting_hosts = {host_of(image, voter.node) for voter in kept}
+    room = min(VOTERS_MAX, len({node.host_id for node in staying} | voting_hosts))
     size = max(room - 1 + room % 2, len(kept), min(room, len(voters)))
     lost = {voter.node for voter in voters - kept}
     racks = [image.nodes[voter.node].rack for voter in kept if voter.node in image.nodes]
+    # Additional processes get no new votes. One is a voter only if a recovery found the newest metadata on it.
     fit = sorted(
-        (node for node in staying if node.id not in kept and not node.fenced),
+        (node for node in staying if not (node.parent or node.fenced or node.host_id in voting_hosts)),
         key=lambda node: (node.id.node not in lost, racks.count(node.rack) if node.rack else 0, node.id),
     )
     wanted = kept | {node.id for node in fit[: size - len(kept)]}

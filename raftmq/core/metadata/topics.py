@@ -27,7 +27,7 @@ from raftmq.core.metadata.events import (
     TopicDeleted,
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.placement import Candidate, eligible, led_by, place, place_on
+from raftmq.core.metadata.placement import Candidate, count_hosts, eligible, led_by, place, place_on
 from raftmq.core.metadata.queue_groups import find, first_groups
 from raftmq.core.metadata.validation import check_name, check_range
 from raftmq.core.raft.membership import majority
@@ -129,10 +129,11 @@ def create_topic(
     replicas = request.replication_factor or policy.replication_factor
     check_range(partitions, 1, policy.partitions_max, "partitions")
     check_range(replicas, 1, _REPLICAS_MAX, "replication_factor")
-    staying = [node for node in image.nodes.values() if not node.leaving]
-    if replicas > len(staying):
+    candidates = _candidates(image)
+    if replicas > (hosts := count_hosts(candidates)):
+        note = " (the processes of one host count as one node)" if hosts < len(candidates) else ""
         raise PreconditionFailed(
-            f"{replicas} replicas need as many nodes, but only {len(staying)} are registered and not drained",
+            f"{replicas} replicas need as many nodes, but only {hosts} are registered and not drained{note}",
             field="replication_factor",
         )
     is_default = not request.replication_factor
@@ -146,12 +147,11 @@ def create_topic(
             field="name",
         )
     _check_total(image, partitions, policy)
-    candidates = _candidates(image)
     if request.assignments:
         placed = place_on(request.assignments, candidates, partitions, replicas)
     else:
         placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
-        placed = led_by(request.leader, candidates, placed)
+        placed = led_by(request.leader, candidates, placed, image.loads)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
@@ -164,12 +164,12 @@ def create_internal_topic(
 ) -> list[Event]:
     """Create the topic that stores consumer groups, or transactions. Returns no events if it exists.
 
-    Each partition gets one replica on each node that is not drained, but at most `replicas`. Raises NotEnoughReplicas.
+    Each partition gets one replica on each host that is not drained, but at most `replicas`. Raises NotEnoughReplicas.
     """
     if INTERNAL_TOPICS[kind] in image.topics:
         return []
     staying = _candidates(image)
-    replicas = min(replicas, len(staying))
+    replicas = min(replicas, count_hosts(staying))
     staying = eligible(staying, replicas)
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
     # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
@@ -182,7 +182,9 @@ def create_internal_topic(
 
 def _candidates(image: MetadataImage) -> list[Candidate]:
     """Return the nodes that may get replicas, which are those that are not drained."""
-    return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
+    return [
+        Candidate(node.id, node.rack, node.fenced, node.parent) for node in image.nodes.values() if not node.leaving
+    ]
 
 
 def _assigned(

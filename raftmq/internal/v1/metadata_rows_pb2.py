@@ -26,7 +26,7 @@ from raftmq.internal.v1 import peer_pb2 as raftmq_dot_internal_dot_v1_dot_peer__
 from raftmq.internal.v1 import storage_pb2 as raftmq_dot_internal_dot_v1_dot_storage__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&raftmq/internal/v1/metadata_rows.proto\x12\x12raftmq.internal.v1\x1a\x1draftmq/internal/v1/peer.proto\x1a raftmq/internal/v1/storage.proto\"\xee\x01\n\x11MetadataHeaderRow\x12/\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1e.raftmq.internal.v1.AppliedRow\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x17\n\x0f\x63luster_version\x18\x03 \x01(\r\x12\x15\n\rnext_group_id\x18\x04 \x01(\x04\x12\x15\n\rnext_topic_id\x18\x05 \x01(\x04\x12\x18\n\x10next_producer_id\x18\x06 \x01(\x04\x12\x19\n\x11next_operation_id\x18\x07 \x01(\x04\x12\x1b\n\x13next_queue_group_id\x18\x08 \x01(\x04\"s\n\x10MetadataNodesRow\x12/\n\x05nodes\x18\x01 \x03(\x0b\x32 .raftmq.internal.v1.MetadataNode\x12.\n\x07removed\x18\x02 \x03(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\"\xf5\x01\n\x0cMetadataNode\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12\x12\n\nboot_count\x18\x02 \x01(\x04\x12\x0c\n\x04host\x18\x03 \x01(\t\x12\x13\n\x0b\x63lient_port\x18\x04 \x01(\r\x12\x11\n\tpeer_host\x18\x05 \x01(\t\x12\x11\n\tpeer_port\x18\x06 \x01(\r\x12\x11\n\thttp_port\x18\x07 \x01(\r\x12\x0c\n\x04rack\x18\x08 \x01(\t\x12\x1b\n\x13max_cluster_version\x18\t \x01(\r\x12\x0e\n\x06\x66\x65nced\x18\n \x01(\x08\x12\x0f\n\x07leaving\x18\x0b \x01(\x08\"\x7f\n\x10MetadataTopicRow\x12\x10\n\x08topic_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x10\n\x08settings\x18\x04 \x01(\x0c\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\x0c\n\x04kind\x18\x06 \x01(\r\"\xb7\x01\n\x14MetadataPartitionRow\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x11\n\tpartition\x18\x02 \x01(\r\x12/\n\x08replicas\x18\x03 \x03(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12+\n\x04move\x18\x04 \x01(\x0b\x32\x1d.raftmq.internal.v1.MoveBegun\x12\r\n\x05moves\x18\x05 \x01(\x04\x12\x10\n\x08\x61\x64\x64\x65\x64_ms\x18\x06 \x01(\x03\"\x8c\x02\n\x14MetadataOperationRow\x12\x11\n\toperation\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x0c\n\x04node\x18\x03 \x01(\r\x12.\n\x07replica\x18\x04 \x01(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12\r\n\x05group\x18\x05 \x01(\x04\x12\x0f\n\x07to_node\x18\x06 \x01(\r\x12\x11\n\tpeer_host\x18\x07 \x01(\t\x12\x11\n\tpeer_port\x18\x08 \x01(\r\x12\r\n\x05moves\x18\t \x01(\r\x12\x0f\n\x07wall_ms\x18\n \x01(\x04\x12\r\n\x05state\x18\x0b \x01(\r\x12\x0e\n\x06reason\x18\x0c \x01(\t\x12\x10\n\x08\x65nded_ms\x18\r \x01(\x04\"z\n\x15MetadataQueueGroupRow\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x10\n\x08settings\x18\x04 \x01(\x0c\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\x12\n\nadded_from\x18\x06 \x01(\x04\"j\n\x13MetadataExchangeRow\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x11\n\talternate\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\x12\x15\n\rnext_position\x18\x05 \x01(\x04\"R\n\x10MetadataUsersRow\x12\x16\n\x0enewest_version\x18\x01 \x01(\x04\x12\x0e\n\x06secret\x18\x02 \x01(\x0c\x12\x16\n\x0eseals_since_ms\x18\x03 \x01(\x04\"\'\n\x12MetadataLogoutsRow\x12\x11\n\texpires_s\x18\x01 \x03(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&raftmq/internal/v1/metadata_rows.proto\x12\x12raftmq.internal.v1\x1a\x1draftmq/internal/v1/peer.proto\x1a raftmq/internal/v1/storage.proto\"\xee\x01\n\x11MetadataHeaderRow\x12/\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1e.raftmq.internal.v1.AppliedRow\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x17\n\x0f\x63luster_version\x18\x03 \x01(\r\x12\x15\n\rnext_group_id\x18\x04 \x01(\x04\x12\x15\n\rnext_topic_id\x18\x05 \x01(\x04\x12\x18\n\x10next_producer_id\x18\x06 \x01(\x04\x12\x19\n\x11next_operation_id\x18\x07 \x01(\x04\x12\x1b\n\x13next_queue_group_id\x18\x08 \x01(\x04\"s\n\x10MetadataNodesRow\x12/\n\x05nodes\x18\x01 \x03(\x0b\x32 .raftmq.internal.v1.MetadataNode\x12.\n\x07removed\x18\x02 \x03(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\"\x85\x02\n\x0cMetadataNode\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12\x12\n\nboot_count\x18\x02 \x01(\x04\x12\x0c\n\x04host\x18\x03 \x01(\t\x12\x13\n\x0b\x63lient_port\x18\x04 \x01(\r\x12\x11\n\tpeer_host\x18\x05 \x01(\t\x12\x11\n\tpeer_port\x18\x06 \x01(\r\x12\x11\n\thttp_port\x18\x07 \x01(\r\x12\x0c\n\x04rack\x18\x08 \x01(\t\x12\x1b\n\x13max_cluster_version\x18\t \x01(\r\x12\x0e\n\x06\x66\x65nced\x18\n \x01(\x08\x12\x0f\n\x07leaving\x18\x0b \x01(\x08\x12\x0e\n\x06parent\x18< \x01(\r\"\x7f\n\x10MetadataTopicRow\x12\x10\n\x08topic_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x10\n\x08settings\x18\x04 \x01(\x0c\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\x0c\n\x04kind\x18\x06 \x01(\r\"\xb7\x01\n\x14MetadataPartitionRow\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x11\n\tpartition\x18\x02 \x01(\r\x12/\n\x08replicas\x18\x03 \x03(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12+\n\x04move\x18\x04 \x01(\x0b\x32\x1d.raftmq.internal.v1.MoveBegun\x12\r\n\x05moves\x18\x05 \x01(\x04\x12\x10\n\x08\x61\x64\x64\x65\x64_ms\x18\x06 \x01(\x03\"\x8c\x02\n\x14MetadataOperationRow\x12\x11\n\toperation\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x0c\n\x04node\x18\x03 \x01(\r\x12.\n\x07replica\x18\x04 \x01(\x0b\x32\x1d.raftmq.internal.v1.ReplicaId\x12\r\n\x05group\x18\x05 \x01(\x04\x12\x0f\n\x07to_node\x18\x06 \x01(\r\x12\x11\n\tpeer_host\x18\x07 \x01(\t\x12\x11\n\tpeer_port\x18\x08 \x01(\r\x12\r\n\x05moves\x18\t \x01(\r\x12\x0f\n\x07wall_ms\x18\n \x01(\x04\x12\r\n\x05state\x18\x0b \x01(\r\x12\x0e\n\x06reason\x18\x0c \x01(\t\x12\x10\n\x08\x65nded_ms\x18\r \x01(\x04\"z\n\x15MetadataQueueGroupRow\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x10\n\x08settings\x18\x04 \x01(\x0c\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\x12\n\nadded_from\x18\x06 \x01(\x04\"j\n\x13MetadataExchangeRow\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x11\n\talternate\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\x12\x15\n\rnext_position\x18\x05 \x01(\x04\"R\n\x10MetadataUsersRow\x12\x16\n\x0enewest_version\x18\x01 \x01(\x04\x12\x0e\n\x06secret\x18\x02 \x01(\x0c\x12\x16\n\x0eseals_since_ms\x18\x03 \x01(\x04\"\'\n\x12MetadataLogoutsRow\x12\x11\n\texpires_s\x18\x01 \x03(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,19 +38,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_METADATANODESROW']._serialized_start=368
   _globals['_METADATANODESROW']._serialized_end=483
   _globals['_METADATANODE']._serialized_start=486
-  _globals['_METADATANODE']._serialized_end=731
-  _globals['_METADATATOPICROW']._serialized_start=733
-  _globals['_METADATATOPICROW']._serialized_end=860
-  _globals['_METADATAPARTITIONROW']._serialized_start=863
-  _globals['_METADATAPARTITIONROW']._serialized_end=1046
-  _globals['_METADATAOPERATIONROW']._serialized_start=1049
-  _globals['_METADATAOPERATIONROW']._serialized_end=1317
-  _globals['_METADATAQUEUEGROUPROW']._serialized_start=1319
-  _globals['_METADATAQUEUEGROUPROW']._serialized_end=1441
-  _globals['_METADATAEXCHANGEROW']._serialized_start=1443
-  _globals['_METADATAEXCHANGEROW']._serialized_end=1549
-  _globals['_METADATAUSERSROW']._serialized_start=1551
-  _globals['_METADATAUSERSROW']._serialized_end=1633
-  _globals['_METADATALOGOUTSROW']._serialized_start=1635
-  _globals['_METADATALOGOUTSROW']._serialized_end=1674
+  _globals['_METADATANODE']._serialized_end=747
+  _globals['_METADATATOPICROW']._serialized_start=749
+  _globals['_METADATATOPICROW']._serialized_end=876
+  _globals['_METADATAPARTITIONROW']._serialized_start=879
+  _globals['_METADATAPARTITIONROW']._serialized_end=1062
+  _globals['_METADATAOPERATIONROW']._serialized_start=1065
+  _globals['_METADATAOPERATIONROW']._serialized_end=1333
+  _globals['_METADATAQUEUEGROUPROW']._serialized_start=1335
+  _globals['_METADATAQUEUEGROUPROW']._serialized_end=1457
+  _globals['_METADATAEXCHANGEROW']._serialized_start=1459
+  _globals['_METADATAEXCHANGEROW']._serialized_end=1565
+  _globals['_METADATAUSERSROW']._serialized_start=1567
+  _globals['_METADATAUSERSROW']._serialized_end=1649
+  _globals['_METADATALOGOUTSROW']._serialized_start=1651
+  _globals['_METADATALOGOUTSROW']._serialized_end=1690
 # @@protoc_insertion_point(module_scope)

@@ -109,6 +109,7 @@ class MetadataNode(_message.Message):
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     FENCED_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
     boot_count: _builtins.int
     host: _builtins.str
     client_port: _builtins.int
@@ -119,6 +120,7 @@ class MetadataNode(_message.Message):
     max_cluster_version: _builtins.int
     fenced: _builtins.bool
     leaving: _builtins.bool
+    parent: _builtins.int
     @_builtins.property
     def id(self) -> _peer_pb2.ReplicaId: ...
     def __init__(
@@ -135,10 +137,11 @@ class MetadataNode(_message.Message):
         max_cluster_version: _builtins.int = ...,
         fenced: _builtins.bool = ...,
         leaving: _builtins.bool = ...,
+        parent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "fenced", b"fenced", "host", b"host", "http_port", b"http_port", "id", b"id", "leaving", b"leaving", "max_cluster_version", b"max_cluster_version", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "fenced", b"fenced", "host", b"host", "http_port", b"http_port", "id", b"id", "leaving", b"leaving", "max_cluster_version", b"max_cluster_version", "parent", b"parent", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1222,6 +1222,7 @@ class NodeRegistered(_message.Message):
     RACK_FIELD_NUMBER: _builtins.int
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     PEER_HOST_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
     boot_count: _builtins.int
     host: _builtins.str
     client_port: _builtins.int
@@ -1231,6 +1232,8 @@ class NodeRegistered(_message.Message):
     max_cluster_version: _builtins.int
     """Highest version of commands that this node understands."""
     peer_host: _builtins.str
+    parent: _builtins.int
+    """For an additional process of a host, the node id of the host's main process."""
     @_builtins.property
     def id(self) -> _peer_pb2.ReplicaId: ...
     def __init__(
@@ -1245,10 +1248,11 @@ class NodeRegistered(_message.Message):
         rack: _builtins.str = ...,
         max_cluster_version: _builtins.int = ...,
         peer_host: _builtins.str = ...,
+        parent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "host", b"host", "http_port", b"http_port", "id", b"id", "max_cluster_version", b"max_cluster_version", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "host", b"host", "http_port", b"http_port", "id", b"id", "max_cluster_version", b"max_cluster_version", "parent", b"parent", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,7 @@ from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
 from raftmq.core.metadata.events import Event, OperationKind
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.features import CLUSTER_VERSION, PROCESSES
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.placement import Candidate, place
 from raftmq.core.raft.membership import majority
@@ -78,6 +78,8 @@ def plan(
     story = _EventLog(image)
     for topic in gone:
         story.add(events.TopicDeleted(topic.topic_id))
+    if len(disks) > len(cluster.nodes) and image.cluster_version < PROCESSES:
+        story.add(events.ClusterVersionRaised(PROCESSES))  # older releases cannot read the registration of a process
     _end_operations(story, wall_ms)
     _replace_nodes(story, cluster, disks, wall_ms)
     _assign(story, cluster, disks)
@@ -104,7 +106,7 @@ class _EventLog:
 def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[NodeId, ReplicaId]:
     """Compute a disk id for each node. The ids differ between restores, and between hosts whose plans have different
     inputs."""
-    views = [cluster.node(node.id) for node in sorted(cluster.nodes, key=lambda node: node.id)]
+    views = [cluster.node(node) for node in cluster.process_ids]
     nodes = [
         [view.node_id, str(view.client_address), str(view.peer_address), view.entry.http_port, view.rack]
         for view in views
@@ -154,15 +156,16 @@ def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple
 
 def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId]) -> None:
     """Assign all partitions to nodes. A topic's replicas stay on the nodes with the same ids. If one of these nodes
-    does not exist any more, new nodes are chosen for all partitions of the topic, with as many replicas as before or,
-    if there are fewer nodes, as many as there are nodes."""
-    candidates = [Candidate(disk, cluster.node(node).rack) for node, disk in sorted(disks.items())]
+    does not exist any more or now shares a host with another replica, new nodes are chosen for all partitions of the
+    topic, with as many replicas as before or, if there are fewer hosts, as many as there are hosts."""
+    views = {node: cluster.node(node) for node in disks}
+    candidates = [Candidate(disk, views[node].rack, parent=views[node].parent) for node, disk in sorted(disks.items())]
     for topic in sorted(story.image.topics.values(), key=lambda topic: topic.topic_id):
         old = [[replica.node for replica in partition.replicas] for partition in topic.partitions]
-        if all(node in disks for nodes in old for node in nodes):
+        if all(len({views[node].host_id for node in nodes if node in views}) == len(nodes) for nodes in old):
             placed: Sequence[Sequence[ReplicaId]] = [[disks[node] for node in nodes] for nodes in old]
         else:
-            replicas = min(len(candidates), max(len(nodes) for nodes in old))
+            replicas = min(len(cluster.nodes), max(len(nodes) for nodes in old))
             remaining = {node: load for node, load in story.image.loads.items() if node in disks}
             placed = place(candidates, len(old), replicas, remaining)
         for partition, assigned in zip(topic.partitions, placed, strict=True):

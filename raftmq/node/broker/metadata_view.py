@@ -275,7 +275,12 @@ class MetadataView:
 
 def node_info(node: NodeRecord) -> broker_pb2.NodeInfo:
     return broker_pb2.NodeInfo(
-        node_id=node.id.node, host=node.host, port=node.client_port, rack=node.rack, fenced=node.fenced
+        node_id=node.id.node,
+        host=node.host,
+        port=node.client_port,
+        rack=node.rack,
+        fenced=node.fenced,
+        parent_node_id=node.parent,
     )
 
 

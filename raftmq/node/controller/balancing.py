@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable, plan_balance
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
+from raftmq.core.metadata.hosts import on_same_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.core.metadata.operations import MOVES_AT_ONCE
 from raftmq.node.controller.load_meter import LoadMeter
@@ -130,6 +131,6 @@ def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
         if found is None or to is None or to.id != move.target or to.fenced or to.leaving:
             continue
         replicas = found[1].replicas
-        if move.source in replicas and move.target.node not in {replica.node for replica in replicas}:
+        if move.source in replicas and not on_same_host(image, replicas, move.source.node, move.target.node):
             due.append(move)
     return due

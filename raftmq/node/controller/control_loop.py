@@ -144,7 +144,7 @@ class ControlLoop:
             self.rejection = error.message
             raise
         except NoLeader:
-            if image.nodes:
+            if image.nodes or self._me.parent:
                 raise
             raise NotReady(
                 "no controller leader is reachable. If this node is new to the cluster, admit it: raftmq cluster "
@@ -258,6 +258,7 @@ def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRe
         http_port=config.entry.http_port,
         rack=config.rack,
         max_cluster_version=CLUSTER_VERSION,
+        parent=config.parent,
     )
 
 

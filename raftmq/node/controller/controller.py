@@ -53,6 +53,9 @@ from raftmq.node.replica.replica import Replica
 _log = structlog.get_logger(__name__)
 
 REGISTER_NODE = "raftmq.controller/RegisterNode"
+REGISTER_PROCESS = "raftmq.controller/RegisterProcess"
+"""Registers an additional process. An older controller must reject the call: with `REGISTER_NODE` it would ignore the
+parent, and could then place two replicas of a partition on one host."""
 CREATE_INTERNAL_TOPIC = {
     TopicKind.CONSUMER_GROUPS: "raftmq.controller/CreateGroupsTopic",
     TopicKind.TRANSACTIONS: "raftmq.controller/CreateTransactionsTopic",
@@ -61,6 +64,7 @@ IMAGE_VERSION = "raftmq.controller/ImageVersion"
 ENSURE_SECRET = "raftmq.controller/EnsureSecret"  # noqa: S105  the name of a method
 ANSWERED_BY = 0.9
 """``create_topic`` responds at the latest after this fraction of its caller's timeout."""
+PROCESSES_AWAITED_MS = 10_000
 ELECTION_ROUNDS = 3
 """The number of election timeouts after which a partition without a leader counts as unavailable."""
 
@@ -76,6 +80,7 @@ class Controller:
         self.cluster_name = config.cluster
         self._local_partitions = local_partitions
         self._forward = forward
+        self._started_ms = local_partitions.wall_ms()
         self._policy = TopicPolicy(
             partitions=config.defaults.partitions,
             replication_factor=config.replication_factor,
@@ -99,6 +104,7 @@ class Controller:
         self.peer_methods = PeerMethods(
             {
                 REGISTER_NODE: self._handle_register_node,
+                REGISTER_PROCESS: self._handle_register_node,
                 ALLOCATE_PRODUCER_IDS: self.producer_ids.handle,
                 ENSURE_QUEUE_GROUP: self.queue_groups.handle,
                 IMAGE_VERSION: self._handle_image_version,
@@ -248,11 +254,19 @@ class Controller:
     def _expect_nodes(self, wanted: int) -> None:
         """Raise NotReady if there are too few nodes for a topic's replicas only because some have not
         registered yet.
+
+        For its first `PROCESSES_AWAITED_MS`, a new cluster also waits for the additional processes. They register last,
+        and would get no share of the topics that applications and the definitions file create at once.
         """
         image = self.image
         known = image.nodes.keys() | {replica.node for replica in image.removed}
         awaited = [node.id for node in self._config.nodes if node.id not in known]
-        if len(image.nodes) < wanted <= len(image.nodes) + len(awaited):
+        hosts = sum(not node.parent for node in image.nodes.values())
+        if not hosts < wanted <= hosts + len(awaited):
+            is_new = not image.topics and self._local_partitions.wall_ms() < self._started_ms + PROCESSES_AWAITED_MS
+            additional = (number for node in self._config.nodes for number in node.process_ids[1:])
+            awaited = [number for number in additional if number not in known] if is_new else []
+        if awaited:
             raise NotReady(f"node {', '.join(map(str, awaited))} has not registered yet: try again")
 
     def preview(self, decide: Decide) -> MetadataImage:
@@ -336,7 +350,9 @@ class Controller:
 
     async def register(self, request: NodeRegistered, timeout_ms: int) -> None:
         message = storage_pb2.NodeRegistered(**to_fields(request))
-        await self.ask_leader(REGISTER_NODE, message.SerializeToString(), timeout_ms)
+        await self.ask_leader(
+            REGISTER_PROCESS if request.parent else REGISTER_NODE, message.SerializeToString(), timeout_ms
+        )
 
     async def ensure_groups_topic(self, timeout_ms: int) -> None:
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)

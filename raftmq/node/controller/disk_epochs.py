@@ -373,6 +373,10 @@ async def regain(
             for address in answer.nodes:
                 addresses.setdefault(NodeId(address.node), (address.peer_host, address.peer_port))
         missing = _missing(ours, me, frozenset(config.peers))
+        # The processes of a host are rolled back together, and would wait for each other forever. They have nothing to
+        # report either: the other voters of this node's groups are on other hosts.
+        rolled_back = {node for node in config.siblings if node in ours and ours[node].lost_history}
+        missing = missing if rolled_back >= ours.keys() else [node for node in missing if node not in rolled_back]
         is_given_up = any(me.node in answer.vacant_nodes for answer in ours.values())
         if not missing and not is_given_up:
             _suspect_all(store, ours)

@@ -23,6 +23,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Stor
 from raftmq.core.metadata import operations
 from raftmq.core.metadata.balance import BalancePlan
 from raftmq.core.metadata.events import Event, OperationKind
+from raftmq.core.metadata.hosts import host_of, with_processes
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.move_estimates import Outlook, moves_of, outlook
@@ -119,19 +120,17 @@ class Operations:
         return await self._begin(decide, timeout_ms, validate_only)
 
     async def repair_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        """Start rebuilding a node's replicas on its new disk.
+        """Start rebuilding the replicas of a node and its additional processes on their new disks.
 
         Raises the errors of ``operations.repair_node``, and PreconditionFailed if the node does not respond.
         """
-        image = self._controller.image
-        known = image.nodes.get(node)
-        # If the node is unknown, ``operations.repair_node`` raises the error.
-        answered = known.id if known is not None else ReplicaId(node, StoreId(0))
-        if known is not None:
-            answered = await self._who(known.peer_host, known.peer_port, "node_id")
+        answered = {
+            known.id.node: await self._who(known.peer_host, known.peer_port, "node_id")
+            for known in with_processes(self._controller.image, node)
+        }
         in_sync = await self._in_sync_after_elections()
         return await self._begin(
-            lambda image, now: operations.repair_node(image, node, answered, in_sync(image), now),
+            lambda image, now: operations.repair_host(image, node, answered, in_sync(image), now),
             timeout_ms,
             validate_only,
         )
@@ -203,7 +202,7 @@ class Operations:
             number = self._controller.image.next_operation_id
             preview = self._controller.preview(lambda image: decide(image, now))
             operation = preview.operations[number]
-            moves = moves_of(preview, operation)
+            moves = [move for one in preview.running() if one.id >= number for move in moves_of(preview, one)]
             size = (await self._measuring.survey(preview)).size if moves else {}
             return _checked(operation, outlook(preview, moves, size, self._bytes_per_s))
         decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
@@ -346,11 +345,14 @@ class Operations:
                 return f"node {node} has not registered yet: it must be running and able to reach this cluster"
             return waits if is_non_member else ""
         if operation.kind is OperationKind.DRAIN_NODE:
-            if any(voter.node == node for voter in members.all_voters):
+            if any(node in (voter.node, host_of(image, voter.node)) for voter in members.all_voters):
                 return waits or f"node {node} is still a voter of the controller"
             # A node that has given up its vote is briefly not a member of the group. If it were removed from the
             # cluster then, it would never learn of that.
             return f"node {node} is still replicating the metadata" if is_non_member else ""
+        for other in image.running():  # the repairs of a host's processes were started together
+            if other.kind is operation.kind and other.node != node and host_of(image, other.node) == node:
+                return f"operation {other.id} is in progress for process {other.node}"
         stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
         if is_non_member:
             return f"node {node} has not caught up with the metadata yet"

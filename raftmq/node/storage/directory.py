@@ -6,6 +6,7 @@
       marker          the sync checkpoint (sync_checkpoint.py), created first: a missing one means data loss
       marker.new      a marker being made
       db/             RocksDB
+      node-1001/      the data directory of an additional process (``common.processes``), which is left alone
 
 The mode is set again at each open, because systemd resets a ``StateDirectory=`` to 0755 before each start, and
 Kubernetes gives the ``fsGroup`` group access to a volume and all its contents. A volume's root directory belongs to
@@ -24,6 +25,7 @@ from pathlib import Path
 import structlog
 
 from raftmq.common.auth import audit
+from raftmq.common.processes import node_of_directory
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
 from raftmq.node.storage.sync_checkpoint import sync_directory
@@ -167,7 +169,12 @@ class DataDirectory:
         return stat.S_IMODE(os.fstat(self._descriptor).st_mode)
 
     def _names(self) -> set[str]:
-        return set(os.listdir(self._descriptor)) - _IGNORED
+        return _own_names(self._descriptor)
+
+
+def _own_names(directory: Path | int) -> set[str]:
+    """List a directory without the entries that belong to the file system or to additional processes."""
+    return {name for name in os.listdir(directory) if name not in _IGNORED and not node_of_directory(name)}
 
 
 def _make(path: Path) -> None:
@@ -192,7 +199,7 @@ def _place(path: Path) -> Path:
     owner = _owner(path)
     if owner == os.geteuid() or not _may_write(path):
         return path
-    if set(os.listdir(path)) - _IGNORED - {INNER}:
+    if _own_names(path) - {INNER}:
         return path  # another user's directory
     _log.info("the data directory belongs to another user: using one inside it", path=str(inner), owner=owner)
     return inner

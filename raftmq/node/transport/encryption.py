@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from raftmq.common.ids import NodeId
 from raftmq.common.tls.diagnosis import Accepted, accepted_at
 from raftmq.config import NodeConfig
 from raftmq.core.raft.membership import majority
@@ -19,8 +20,9 @@ async def check_encryption(config: NodeConfig) -> None:
     cluster = config.cluster
     if cluster.accepts_both:
         return
-    found = await asyncio.gather(*(accepted_at(str(config.dial(node))) for node in config.peers))
-    running = {node: accepted for node, accepted in zip(config.peers, found, strict=True) if accepted != Accepted()}
+    hosts = [NodeId(node.id) for node in cluster.nodes if node.id != config.host_id]
+    found = await asyncio.gather(*(accepted_at(str(config.dial(node))) for node in hosts))
+    running = {node: accepted for node, accepted in zip(hosts, found, strict=True) if accepted != Accepted()}
     understood = {
         node for node, accepted in running.items() if (accepted.plain_text if cluster.tls is None else accepted.tls)
     }

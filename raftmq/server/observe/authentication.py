@@ -35,7 +35,7 @@ def accepts_passwords(request: web.Request) -> bool:
 def shows_own_certificate(request: web.Request, observed: NodeParts) -> bool:
     """Return whether the client presents this node's own certificate, as 'raftmq up' does for its health checks."""
     certificate = (request.transport and request.transport.get_extra_info("peercert")) or {}
-    own = node_name(observed.config.node_id, observed.config.cluster.cluster)
+    own = node_name(observed.config.host_id, observed.config.cluster.cluster)
     return ("DNS", own) in certificate.get("subjectAltName", ())
 
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 
 from aiohttp import web
@@ -15,6 +16,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from raftmq.common.auth.callers import ANONYMOUS, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.processes import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.node.net.listener import MakeContext
@@ -173,9 +175,13 @@ def _disk(readings: Readings, directory: Path) -> None:
 
 
 def _size(directory: Path) -> int:
-    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile."""
+    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile.
+
+    The directories of additional processes are left out, because each process reports its own.
+    """
     total = 0
-    for path in directory.rglob("*"):
+    own = [path for path in directory.glob("*") if not node_of_directory(path.name)]
+    for path in chain(own, *(path.rglob("*") for path in own)):
         try:
             total += path.lstat().st_size
         except FileNotFoundError:

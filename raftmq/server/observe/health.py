@@ -42,6 +42,8 @@ class NodeState:
     """The problem that keeps this node out of the cluster until an operator acts."""
     halted: tuple[tuple[str, str], ...] = ()
     """The halted replicas, each with the reason. They stay halted until the process restarts."""
+    processes_down: tuple[int, ...] = ()
+    """The additional processes of this host that are down. The readiness of the main process covers the whole host."""
     serving: bool = False
     """Whether the node is listening for clients."""
     stopping: bool = False
@@ -96,6 +98,8 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     known = state.controller is not None
     unknown = f"no leader is known{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown
+    if state.processes_down:
+        yield "processes", False, f"down on this host: {', '.join(map(str, state.processes_down))}"
     hangs = state.busy_s > SYNC_TIMEOUT_S
     waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
     yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "completing normally"

@@ -66,6 +66,7 @@ class NodeParts:
             replicas_open=self.node_core is not None,
             controller=None if controller is None else controller[0],
             missing="" if self.node_core is None else self.node_core.missing,
+            processes_down=() if self.node_core is None else self.node_core.processes_down,
             serving=self.is_serving,
             removed=self.node_core is not None and self.node_core.is_removed,
             trouble="" if self.node_core is None else self.node_core.trouble,

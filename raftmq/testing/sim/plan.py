@@ -117,6 +117,8 @@ class Plan:
     metadata_held_bytes: int = HELD_BYTES_MAX
     """How much of the metadata log is kept for a node that is behind."""
     pairs: PairPlan | None = None
+    processes: int = 1
+    """The number of processes on each of the `nodes` hosts. Only scripted tests use more than one."""
     front_ends: bool = False
     """Whether the nodes serve Kafka, AMQP and SQS clients. See ``world.sockets``."""
 

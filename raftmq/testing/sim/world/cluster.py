@@ -19,6 +19,7 @@ import structlog
 
 from raftmq.client.client import Client
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
+from raftmq.common.processes import ID_STEP
 from raftmq.config import ClusterConfig
 from raftmq.node.interfaces import Channel, Frame
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
@@ -61,7 +62,7 @@ class SimCluster:
         self.config = _config(plan, plan.nodes)
         self.machines: list[SimNode] = []
         """The current nodes and those that have left."""
-        for number in range(1, plan.nodes + 1):
+        for number in self.config.process_ids:
             self._add(number, self.config)
 
     def _add(self, number: int, config: ClusterConfig) -> SimNode:
@@ -80,6 +81,16 @@ class SimCluster:
         """
         number = len(self.machines) + 1
         return self._add(number, _config(self.plan, number))
+
+    def set_processes(self, host: int, processes: int) -> list[SimNode]:
+        """Raise a stopped host's number of processes in its own configuration only, and return them all, unstarted."""
+        before = self.nodes[host].config.cluster
+        nodes = [node.model_copy(update={"processes": processes}) if node.id == host else node for node in before.nodes]
+        config = before.model_copy(update={"nodes": tuple(nodes)})
+        numbers = config.node(host).entry.process_ids
+        for number in numbers:
+            (self.nodes.get(number) or self._add(number, config)).config = config.node(number)
+        return [self.nodes[number] for number in numbers]
 
     def retire(self, node: SimNode) -> None:
         """Remove a machine permanently."""
@@ -128,7 +139,7 @@ class SimCluster:
         return process, self.client_in(process, name)
 
     def client_process(self, name: str) -> Process:
-        number = FIRST_CLIENT + len(self.clients)
+        number = max(FIRST_CLIENT, max(self.nodes) + 1) + len(self.clients)
         process = self.clients[number] = _ClientProcess(self, name, number)
         return process
 
@@ -316,6 +327,8 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
             "http_port": 30_000 + number,
             "data": f"n{number}",
             "rack": rack_of(plan, number),
+            "processes": plan.processes,
+            "port_step": ID_STEP,
         }
         | {name: first + number for name, first in FRONT_END_PORTS.items() if plan.front_ends}
         for number in range(1, count + 1)

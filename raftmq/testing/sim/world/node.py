@@ -423,7 +423,8 @@ class NodeProcess(Process):
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse:
         """Ask the node at an address for its identity. Raises RaftmqError."""
-        node = NodeId((port - PEER_PORT) % MOVED)
+        number = port - PEER_PORT
+        node = NodeId(number if number in self._cluster.nodes else number % MOVED)
 
         async def serve(target: NodeProcess) -> bytes:
             if not target.listens_at(port):

@@ -1,0 +1,48 @@
+"""Derives the node ids and data directories of the processes of one host.
+
+A host with ``processes: 3`` runs three nodes. The *main process* has the id, ports and data directory from cluster.yml.
+Each *additional process* is an ordinary node whose *parent* is the main process:
+
+    node 2      data/                 the main process
+    node 1002   data/node-1002/       an additional process, with parent 2
+    node 2002   data/node-2002/       an additional process, with parent 2
+
+These rules determine what is stored on disk and in the cluster metadata, so they must never change.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from raftmq.common.ids import NodeId
+
+PROCESSES_MAX = 64
+ID_STEP = 1000
+_DIRECTORY = re.compile(r"node-([1-9][0-9]*)")
+
+
+def process_ids(host_id: int, processes: int = PROCESSES_MAX) -> range:
+    """Return the node ids of a host's processes, starting with the main process `host_id`."""
+    return range(host_id, host_id + processes * ID_STEP, ID_STEP)
+
+
+def directory_name(node: int) -> str:
+    """Return the name of an additional process's data directory, which is inside that of its parent."""
+    return f"node-{node}"
+
+
+def node_of_directory(name: str) -> NodeId | None:
+    """Return the additional process that a subdirectory of this name belongs to, or None for any other name."""
+    found = _DIRECTORY.fullmatch(name)
+    return None if found is None else NodeId(int(found[1]))
+
+
+def process_directories(parent: Path) -> dict[NodeId, Path]:
+    """Return the data directories of additional processes that exist inside `parent`, in order of their node ids."""
+    try:
+        names = os.listdir(parent)
+    except OSError:
+        return {}  # the directory is created, or its problem is reported, when the store opens it
+    return dict(sorted((node, parent / name) for name in names if (node := node_of_directory(name))))
