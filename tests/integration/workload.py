@@ -42,6 +42,7 @@ class Workload:
         cluster: LocalCluster,
         *,
         delivery_timeout_ms: int = 60_000,
+        partitions: int = 3,
         replicas: int = 3,
         retention_ms: int = 0,
         retention_bytes: int = 0,
@@ -52,6 +53,7 @@ class Workload:
         self.errors: list[RaftmqError] = []
         self.sent = 0
         self._delivery_timeout_ms = delivery_timeout_ms
+        self._partitions = partitions
         self._replicas = replicas
         self._retention_ms = retention_ms
         self._retention_bytes = retention_bytes
@@ -64,7 +66,7 @@ class Workload:
         await self.client.__aenter__()
         await self.client.admin.create_topic(
             TOPIC,
-            partitions=3,
+            partitions=self._partitions,
             replication_factor=self._replicas,
             retention_ms=self._retention_ms,
             retention_bytes=self._retention_bytes,
@@ -150,7 +152,7 @@ class Workload:
     async def _replicas_equal(self) -> bool:
         """All nodes hold the same chain of entries for each partition, to the same end."""
         ends: dict[tuple[str, int], set[tuple[int, bytes]]] = {}
-        for node in self.cluster.nodes:
+        for node in self.cluster.config.process_ids:
             try:
                 replicas = await self.client.cluster.list_replicas(node)
             except RaftmqError:

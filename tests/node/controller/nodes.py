@@ -27,7 +27,7 @@ ELECTION_MS = 500
 class Nodes(SimCluster):
     """Times are seconds of virtual time."""
 
-    def __init__(self, nodes: int = 3, seed: int = 1) -> None:
+    def __init__(self, nodes: int = 3, seed: int = 1, processes: int = 1) -> None:
         super().__init__(
             Plan(
                 seed=seed,
@@ -37,6 +37,7 @@ class Nodes(SimCluster):
                 election_ms=ELECTION_MS,
                 conditions=NetworkConditions(latency=(100, 500)),
                 sync=(300, 1_000),
+                processes=processes,
             )
         )
 
@@ -152,6 +153,6 @@ def formed(cluster: NodesT) -> Iterator[NodesT]:
         cluster.close()
 
 
-def running(nodes: int = 3, seed: int = 1) -> AbstractContextManager[Nodes]:
+def running(nodes: int = 3, seed: int = 1, processes: int = 1) -> AbstractContextManager[Nodes]:
     """A cluster that has formed."""
-    return formed(Nodes(nodes, seed))
+    return formed(Nodes(nodes, seed, processes))

@@ -47,6 +47,7 @@ def started(number: int, kind: OperationKind, node: int) -> events.OperationStar
 HISTORY: list[Event] = [
     RAISED,
     *(registered(node, rack="r1") for node in (3, 1, 2, 4)),
+    replace(registered(1002), parent=NodeId(2)),
     events.NodeFenced(NodeId(2)),
     events.NodeUnfenced(NodeId(2)),
     events.NodeFenced(NodeId(3)),
