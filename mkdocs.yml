@@ -27,6 +27,7 @@ nav:
       - Examples: examples/README.md
   - Operate:
       - docs/deploying.md
+      - docs/processes.md
       - docs/configuration.md
       - docs/network.md
       - docs/security.md

@@ -9,7 +9,8 @@ image:
 replicas: 3
 clusterDomain: cluster.local
 
-# A node uses about one core at most. A CPU limit would delay its heartbeats, so there is none.
+# These apply to a pod: multiply them by nodeConfig.processes if you set it. A process uses about one core at most.
+# A CPU limit would delay its heartbeats, so there is none.
 resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 2Gi}
@@ -47,7 +48,7 @@ external:
 config:
   limits:
     memory_bytes: 1610612736
-# Further keys of each entry in "nodes", such as "listeners".
+# Further keys of each entry in "nodes", such as "listeners" or "processes".
 nodeConfig: {}
 # Topics, queues, exchanges, users and ACLs to create at start.
 definitions: {}

@@ -52,6 +52,10 @@ spec:
   ports:
     - {name: client, port: 9401, targetPort: 19401}
     - {name: kafka, port: 9092, targetPort: 19092}
+    {{- range untilStep 1 (int $.Values.nodeConfig.processes) 1 }}
+    - {name: client-{{ . }}, port: {{ add 9401 . }}, targetPort: {{ add 19401 . }}}
+    - {name: kafka-{{ . }}, port: {{ add 9092 . }}, targetPort: {{ add 19092 . }}}
+    {{- end }}
     - {name: amqp, port: 5672}
     - {name: sqs, port: 9324}
 {{- end }}
