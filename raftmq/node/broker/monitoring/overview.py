@@ -128,8 +128,9 @@ def notices(snapshot: Snapshot) -> list[str]:
 def node_overviews(
     snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
 ) -> list[monitoring_pb2.NodeOverview]:
-    """Describe the cluster's nodes, followed by those that are not members yet."""
-    by_node, nodes = {usage.node_id: usage for usage in usages}, snapshot.cluster.nodes
+    """Describe the cluster's nodes host by host, followed by those that are not members yet."""
+    by_node = {usage.node_id: usage for usage in usages}
+    nodes = [process for host in snapshot.hosts.values() for process in host]
     outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
     return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
         monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.away else "outside")
