@@ -252,6 +252,18 @@ class PreconditionFailed(_NotAppliedError):
     code = "FAILED_PRECONDITION"
 
 
+class TopicReadOnly(PreconditionFailed):
+    """The topic is a mirror of a topic in another cluster, and accepts no writes until it is promoted."""
+
+    reason = "TOPIC_READ_ONLY"
+
+
+class MirrorFenced(PreconditionFailed):
+    """The topic accepts no changes from a mirror, because its promotion has begun or it was never mirrored."""
+
+    reason = "MIRROR_FENCED"
+
+
 class FencedProducer(PreconditionFailed):
     """A newer epoch of this producer id has written to the partition."""
 

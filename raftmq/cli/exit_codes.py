@@ -75,6 +75,8 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     (errors.PlanOutdated, "create a new plan by running the same command with --dry-run"),
     (errors.UnknownNode, "'raftmq cluster status' shows the nodes"),
     (errors.NotEnoughReplicas, _NODES_DOWN),
+    (errors.TopicReadOnly, "write to the source cluster, or end the mirroring with 'raftmq mirror promote TOPIC'"),
+    (errors.MirrorFenced, "'raftmq mirror status' shows the mirrored topics"),
     (errors.MessageTooLarge, "send smaller batches, or raise limits.max_batch_bytes or the topic's max_batch_bytes"),
     (
         errors.KeyRequired,

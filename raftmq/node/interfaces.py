@@ -8,16 +8,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
 from enum import IntEnum
 from typing import Protocol
+
+from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, StoreId, Term, Tick
 from raftmq.core.raft.messages import Message
 from raftmq.core.raft.types import HardState, Membership, SnapshotMeta
+from raftmq.core.records.batch import FLAG_SPARSE, MIRRORED_VERSION
 from raftmq.core.records.entry import CHAIN_START, LogEntry
 from raftmq.core.records.state_machine import StateKind as StateKind
 from raftmq.core.records.state_machine import TopicKind
+from raftmq.v1 import types_pb2
 
 
 class StorageError(Exception):
@@ -184,7 +189,16 @@ class BatchRow:
 
     @classmethod
     def of(cls, entry: LogEntry) -> BatchRow:
-        return cls(entry.base_offset, entry.count, entry.index, entry.term, entry.wall_ms, entry.inline, entry.payload)
+        row = cls(entry.base_offset, entry.count, entry.index, entry.term, entry.wall_ms, entry.inline, entry.payload)
+        return row.with_gaps() if entry.version == MIRRORED_VERSION else row
+
+    def with_gaps(self) -> BatchRow:
+        """Tell records from offsets in a row that was built from a log entry, whose `count` is a number of offsets."""
+        try:
+            header = types_pb2.BatchHeader.FromString(self.header)
+        except DecodeError:
+            return self  # its reader reports the damage
+        return replace(self, count=header.count, span=self.count) if header.flags & FLAG_SPARSE else self
 
     @property
     def next_offset(self) -> Offset:

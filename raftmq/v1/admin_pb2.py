@@ -28,7 +28,7 @@ from raftmq.v1 import queue_pb2 as raftmq_dot_v1_dot_queue__pb2
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/admin.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/queue.proto\x1a\x15raftmq/v1/types.proto\"\xa4\x07\n\x12\x43reateTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x01(\r\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x1c\n\x14min_in_sync_replicas\x18\x04 \x01(\r\x12\x17\n\x0fmax_batch_bytes\x18\x05 \x01(\r\x12\x15\n\rvalidate_only\x18\x06 \x01(\x08\x12*\n\x07timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12,\n\tretention\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x17\n\x0fretention_bytes\x18\t \x01(\x04\x12\x34\n\x11message_id_window\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1f\n\x17message_id_window_count\x18\x0b \x01(\x04\x12\x16\n\x0ekafka_settings\x18\x0c \x01(\t\x12\x30\n\x0e\x63leanup_policy\x18\r \x01(\x0e\x32\x18.raftmq.v1.CleanupPolicy\x12\x33\n\x10\x64\x65lete_retention\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12min_compaction_lag\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12max_compaction_lag\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1e\n\x11min_dirty_percent\x18\x11 \x01(\rH\x00\x88\x01\x01\x12\x15\n\ramqp_settings\x18\x12 \x01(\t\x12)\n\x06unused\x18\x13 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05\x64\x65pth\x18\x14 \x01(\x0b\x32\x15.raftmq.v1.DepthLimit\x12.\n\x0cqueue_groups\x18\x15 \x03(\x0b\x32\x18.raftmq.v1.NewQueueGroup\x12\x14\n\x0csqs_settings\x18\x16 \x01(\t\x12\x16\n\x0eleader_node_id\x18\x17 \x01(\r\x12\x1c\n\x14\x64\x65spite_absent_nodes\x18\x18 \x01(\x08\x12\x31\n\x0b\x61ssignments\x18\x1e \x03(\x0b\x32\x1c.raftmq.v1.ReplicaAssignmentB\x14\n\x12_min_dirty_percent\"%\n\x11ReplicaAssignment\x12\x10\n\x08node_ids\x18\x01 \x03(\r\"N\n\rNewQueueGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x08settings\x18\x02 \x01(\x0b\x32\x1d.raftmq.v1.QueueGroupSettings\"\x7f\n\x13\x43reateTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"D\n\x13\x43reateTopicsRequest\x12-\n\x06topics\x18\x01 \x03(\x0b\x32\x1d.raftmq.v1.CreateTopicRequest\"g\n\x11\x43reateTopicResult\x12%\n\x05topic\x18\x01 \x01(\x0b\x32\x14.raftmq.v1.TopicInfoH\x00\x12!\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x10.raftmq.v1.ErrorH\x00\x42\x08\n\x06result\"p\n\x14\x43reateTopicsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12-\n\x07results\x18\x02 \x03(\x0b\x32\x1c.raftmq.v1.CreateTopicResult\"\xa9\x08\n\x11\x41lterTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x14min_in_sync_replicas\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x1c\n\x0fmax_batch_bytes\x18\x03 \x01(\rH\x01\x88\x01\x01\x12,\n\tretention\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1c\n\x0fretention_bytes\x18\x05 \x01(\x04H\x02\x88\x01\x01\x12\x34\n\x11message_id_window\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x17message_id_window_count\x18\x07 \x01(\x04H\x03\x88\x01\x01\x12\x17\n\npartitions\x18\x08 \x01(\rH\x04\x88\x01\x01\x12\x1f\n\x12replication_factor\x18\t \x01(\rH\x05\x88\x01\x01\x12\x18\n\x10\x65xpected_version\x18\n \x01(\x04\x12\x15\n\rvalidate_only\x18\x0b \x01(\x08\x12\x1b\n\x0ekafka_settings\x18\x0c \x01(\tH\x06\x88\x01\x01\x12\x35\n\x0e\x63leanup_policy\x18\r \x01(\x0e\x32\x18.raftmq.v1.CleanupPolicyH\x07\x88\x01\x01\x12\x33\n\x10\x64\x65lete_retention\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12min_compaction_lag\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12max_compaction_lag\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1e\n\x11min_dirty_percent\x18\x11 \x01(\rH\x08\x88\x01\x01\x12\x1a\n\ramqp_settings\x18\x12 \x01(\tH\t\x88\x01\x01\x12)\n\x06unused\x18\x13 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05\x64\x65pth\x18\x14 \x01(\x0b\x32\x15.raftmq.v1.DepthLimit\x12\x19\n\x0csqs_settings\x18\x15 \x01(\tH\n\x88\x01\x01\x12\x31\n\x0b\x61ssignments\x18\x1e \x03(\x0b\x32\x1c.raftmq.v1.ReplicaAssignmentB\x17\n\x15_min_in_sync_replicasB\x12\n\x10_max_batch_bytesB\x12\n\x10_retention_bytesB\x1a\n\x18_message_id_window_countB\r\n\x0b_partitionsB\x15\n\x13_replication_factorB\x11\n\x0f_kafka_settingsB\x11\n\x0f_cleanup_policyB\x14\n\x12_min_dirty_percentB\x10\n\x0e_amqp_settingsB\x0f\n\r_sqs_settings\"d\n\x12\x41lterTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\"F\n\x12\x44\x65leteTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x10\n\x08topic_id\x18\x0f \x01(\x04\"Z\n\x13\x44\x65leteTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10metadata_version\x18\x02 \x01(\x04\"-\n\x11ListTopicsRequest\x12\x18\n\x10include_internal\x18\x01 \x01(\x08\"e\n\x12ListTopicsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x06topics\x18\x02 \x03(\x0b\x32\x14.raftmq.v1.TopicInfo\"3\n\x14\x44\x65scribeTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05touch\x18\x02 \x01(\x08\"g\n\x15\x44\x65scribeTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\"\xa5\x01\n\x14\x44\x65leteRecordsRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x16\n\tpartition\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x1a\n\rbefore_offset\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12*\n\x07timeout\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationB\x0c\n\n_partitionB\x10\n\x0e_before_offset\"\\\n\x15\x44\x65leteRecordsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10log_start_offset\x18\x02 \x01(\x04\"j\n\x05Quota\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x1b\n\x13produce_bytes_per_s\x18\x02 \x01(\x04\x12\x19\n\x11\x66\x65tch_bytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0erequests_per_s\x18\x04 \x01(\x04\"2\n\x0fSetQuotaRequest\x12\x1f\n\x05quota\x18\x01 \x01(\x0b\x32\x10.raftmq.v1.Quota\"=\n\x10SetQuotaResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\'\n\x12\x44\x65leteQuotaRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\"@\n\x13\x44\x65leteQuotaResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x13\n\x11ListQuotasRequest\"a\n\x12ListQuotasResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12 \n\x06quotas\x18\x02 \x03(\x0b\x32\x10.raftmq.v1.Quota2\x90\x06\n\x05\x41\x64min\x12L\n\x0b\x43reateTopic\x12\x1d.raftmq.v1.CreateTopicRequest\x1a\x1e.raftmq.v1.CreateTopicResponse\x12O\n\x0c\x43reateTopics\x12\x1e.raftmq.v1.CreateTopicsRequest\x1a\x1f.raftmq.v1.CreateTopicsResponse\x12I\n\nAlterTopic\x12\x1c.raftmq.v1.AlterTopicRequest\x1a\x1d.raftmq.v1.AlterTopicResponse\x12L\n\x0b\x44\x65leteTopic\x12\x1d.raftmq.v1.DeleteTopicRequest\x1a\x1e.raftmq.v1.DeleteTopicResponse\x12I\n\nListTopics\x12\x1c.raftmq.v1.ListTopicsRequest\x1a\x1d.raftmq.v1.ListTopicsResponse\x12R\n\rDescribeTopic\x12\x1f.raftmq.v1.DescribeTopicRequest\x1a .raftmq.v1.DescribeTopicResponse\x12R\n\rDeleteRecords\x12\x1f.raftmq.v1.DeleteRecordsRequest\x1a .raftmq.v1.DeleteRecordsResponse\x12\x43\n\x08SetQuota\x12\x1a.raftmq.v1.SetQuotaRequest\x1a\x1b.raftmq.v1.SetQuotaResponse\x12L\n\x0b\x44\x65leteQuota\x12\x1d.raftmq.v1.DeleteQuotaRequest\x1a\x1e.raftmq.v1.DeleteQuotaResponse\x12I\n\nListQuotas\x12\x1c.raftmq.v1.ListQuotasRequest\x1a\x1d.raftmq.v1.ListQuotasResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/admin.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/queue.proto\x1a\x15raftmq/v1/types.proto\"\xbb\x07\n\x12\x43reateTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x01(\r\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x1c\n\x14min_in_sync_replicas\x18\x04 \x01(\r\x12\x17\n\x0fmax_batch_bytes\x18\x05 \x01(\r\x12\x15\n\rvalidate_only\x18\x06 \x01(\x08\x12*\n\x07timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12,\n\tretention\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x17\n\x0fretention_bytes\x18\t \x01(\x04\x12\x34\n\x11message_id_window\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1f\n\x17message_id_window_count\x18\x0b \x01(\x04\x12\x16\n\x0ekafka_settings\x18\x0c \x01(\t\x12\x30\n\x0e\x63leanup_policy\x18\r \x01(\x0e\x32\x18.raftmq.v1.CleanupPolicy\x12\x33\n\x10\x64\x65lete_retention\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12min_compaction_lag\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12max_compaction_lag\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1e\n\x11min_dirty_percent\x18\x11 \x01(\rH\x00\x88\x01\x01\x12\x15\n\ramqp_settings\x18\x12 \x01(\t\x12)\n\x06unused\x18\x13 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05\x64\x65pth\x18\x14 \x01(\x0b\x32\x15.raftmq.v1.DepthLimit\x12.\n\x0cqueue_groups\x18\x15 \x03(\x0b\x32\x18.raftmq.v1.NewQueueGroup\x12\x14\n\x0csqs_settings\x18\x16 \x01(\t\x12\x16\n\x0eleader_node_id\x18\x17 \x01(\r\x12\x1c\n\x14\x64\x65spite_absent_nodes\x18\x18 \x01(\x08\x12\x31\n\x0b\x61ssignments\x18\x1e \x03(\x0b\x32\x1c.raftmq.v1.ReplicaAssignment\x12\x15\n\rmirror_source\x18Z \x01(\tB\x14\n\x12_min_dirty_percent\"%\n\x11ReplicaAssignment\x12\x10\n\x08node_ids\x18\x01 \x03(\r\"N\n\rNewQueueGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x08settings\x18\x02 \x01(\x0b\x32\x1d.raftmq.v1.QueueGroupSettings\"\x7f\n\x13\x43reateTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"D\n\x13\x43reateTopicsRequest\x12-\n\x06topics\x18\x01 \x03(\x0b\x32\x1d.raftmq.v1.CreateTopicRequest\"g\n\x11\x43reateTopicResult\x12%\n\x05topic\x18\x01 \x01(\x0b\x32\x14.raftmq.v1.TopicInfoH\x00\x12!\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x10.raftmq.v1.ErrorH\x00\x42\x08\n\x06result\"p\n\x14\x43reateTopicsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12-\n\x07results\x18\x02 \x03(\x0b\x32\x1c.raftmq.v1.CreateTopicResult\"\xa9\x08\n\x11\x41lterTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x14min_in_sync_replicas\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x1c\n\x0fmax_batch_bytes\x18\x03 \x01(\rH\x01\x88\x01\x01\x12,\n\tretention\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1c\n\x0fretention_bytes\x18\x05 \x01(\x04H\x02\x88\x01\x01\x12\x34\n\x11message_id_window\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x17message_id_window_count\x18\x07 \x01(\x04H\x03\x88\x01\x01\x12\x17\n\npartitions\x18\x08 \x01(\rH\x04\x88\x01\x01\x12\x1f\n\x12replication_factor\x18\t \x01(\rH\x05\x88\x01\x01\x12\x18\n\x10\x65xpected_version\x18\n \x01(\x04\x12\x15\n\rvalidate_only\x18\x0b \x01(\x08\x12\x1b\n\x0ekafka_settings\x18\x0c \x01(\tH\x06\x88\x01\x01\x12\x35\n\x0e\x63leanup_policy\x18\r \x01(\x0e\x32\x18.raftmq.v1.CleanupPolicyH\x07\x88\x01\x01\x12\x33\n\x10\x64\x65lete_retention\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12min_compaction_lag\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x35\n\x12max_compaction_lag\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1e\n\x11min_dirty_percent\x18\x11 \x01(\rH\x08\x88\x01\x01\x12\x1a\n\ramqp_settings\x18\x12 \x01(\tH\t\x88\x01\x01\x12)\n\x06unused\x18\x13 \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05\x64\x65pth\x18\x14 \x01(\x0b\x32\x15.raftmq.v1.DepthLimit\x12\x19\n\x0csqs_settings\x18\x15 \x01(\tH\n\x88\x01\x01\x12\x31\n\x0b\x61ssignments\x18\x1e \x03(\x0b\x32\x1c.raftmq.v1.ReplicaAssignmentB\x17\n\x15_min_in_sync_replicasB\x12\n\x10_max_batch_bytesB\x12\n\x10_retention_bytesB\x1a\n\x18_message_id_window_countB\r\n\x0b_partitionsB\x15\n\x13_replication_factorB\x11\n\x0f_kafka_settingsB\x11\n\x0f_cleanup_policyB\x14\n\x12_min_dirty_percentB\x10\n\x0e_amqp_settingsB\x0f\n\r_sqs_settings\"d\n\x12\x41lterTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\"F\n\x12\x44\x65leteTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x10\n\x08topic_id\x18\x0f \x01(\x04\"Z\n\x13\x44\x65leteTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10metadata_version\x18\x02 \x01(\x04\"-\n\x11ListTopicsRequest\x12\x18\n\x10include_internal\x18\x01 \x01(\x08\"e\n\x12ListTopicsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x06topics\x18\x02 \x03(\x0b\x32\x14.raftmq.v1.TopicInfo\"3\n\x14\x44\x65scribeTopicRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05touch\x18\x02 \x01(\x08\"g\n\x15\x44\x65scribeTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12#\n\x05topic\x18\x02 \x01(\x0b\x32\x14.raftmq.v1.TopicInfo\"\xa5\x01\n\x14\x44\x65leteRecordsRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x16\n\tpartition\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x1a\n\rbefore_offset\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12*\n\x07timeout\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationB\x0c\n\n_partitionB\x10\n\x0e_before_offset\"\\\n\x15\x44\x65leteRecordsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10log_start_offset\x18\x02 \x01(\x04\"j\n\x05Quota\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x1b\n\x13produce_bytes_per_s\x18\x02 \x01(\x04\x12\x19\n\x11\x66\x65tch_bytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0erequests_per_s\x18\x04 \x01(\x04\"2\n\x0fSetQuotaRequest\x12\x1f\n\x05quota\x18\x01 \x01(\x0b\x32\x10.raftmq.v1.Quota\"=\n\x10SetQuotaResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\'\n\x12\x44\x65leteQuotaRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\"@\n\x13\x44\x65leteQuotaResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\x13\n\x11ListQuotasRequest\"a\n\x12ListQuotasResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12 \n\x06quotas\x18\x02 \x03(\x0b\x32\x10.raftmq.v1.Quota2\x90\x06\n\x05\x41\x64min\x12L\n\x0b\x43reateTopic\x12\x1d.raftmq.v1.CreateTopicRequest\x1a\x1e.raftmq.v1.CreateTopicResponse\x12O\n\x0c\x43reateTopics\x12\x1e.raftmq.v1.CreateTopicsRequest\x1a\x1f.raftmq.v1.CreateTopicsResponse\x12I\n\nAlterTopic\x12\x1c.raftmq.v1.AlterTopicRequest\x1a\x1d.raftmq.v1.AlterTopicResponse\x12L\n\x0b\x44\x65leteTopic\x12\x1d.raftmq.v1.DeleteTopicRequest\x1a\x1e.raftmq.v1.DeleteTopicResponse\x12I\n\nListTopics\x12\x1c.raftmq.v1.ListTopicsRequest\x1a\x1d.raftmq.v1.ListTopicsResponse\x12R\n\rDescribeTopic\x12\x1f.raftmq.v1.DescribeTopicRequest\x1a .raftmq.v1.DescribeTopicResponse\x12R\n\rDeleteRecords\x12\x1f.raftmq.v1.DeleteRecordsRequest\x1a .raftmq.v1.DeleteRecordsResponse\x12\x43\n\x08SetQuota\x12\x1a.raftmq.v1.SetQuotaRequest\x1a\x1b.raftmq.v1.SetQuotaResponse\x12L\n\x0b\x44\x65leteQuota\x12\x1d.raftmq.v1.DeleteQuotaRequest\x1a\x1e.raftmq.v1.DeleteQuotaResponse\x12I\n\nListQuotas\x12\x1c.raftmq.v1.ListQuotasRequest\x1a\x1d.raftmq.v1.ListQuotasResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,53 +36,53 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.v1.admin_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CREATETOPICREQUEST']._serialized_start=139
-  _globals['_CREATETOPICREQUEST']._serialized_end=1071
-  _globals['_REPLICAASSIGNMENT']._serialized_start=1073
-  _globals['_REPLICAASSIGNMENT']._serialized_end=1110
-  _globals['_NEWQUEUEGROUP']._serialized_start=1112
-  _globals['_NEWQUEUEGROUP']._serialized_end=1190
-  _globals['_CREATETOPICRESPONSE']._serialized_start=1192
-  _globals['_CREATETOPICRESPONSE']._serialized_end=1319
-  _globals['_CREATETOPICSREQUEST']._serialized_start=1321
-  _globals['_CREATETOPICSREQUEST']._serialized_end=1389
-  _globals['_CREATETOPICRESULT']._serialized_start=1391
-  _globals['_CREATETOPICRESULT']._serialized_end=1494
-  _globals['_CREATETOPICSRESPONSE']._serialized_start=1496
-  _globals['_CREATETOPICSRESPONSE']._serialized_end=1608
-  _globals['_ALTERTOPICREQUEST']._serialized_start=1611
-  _globals['_ALTERTOPICREQUEST']._serialized_end=2676
-  _globals['_ALTERTOPICRESPONSE']._serialized_start=2678
-  _globals['_ALTERTOPICRESPONSE']._serialized_end=2778
-  _globals['_DELETETOPICREQUEST']._serialized_start=2780
-  _globals['_DELETETOPICREQUEST']._serialized_end=2850
-  _globals['_DELETETOPICRESPONSE']._serialized_start=2852
-  _globals['_DELETETOPICRESPONSE']._serialized_end=2942
-  _globals['_LISTTOPICSREQUEST']._serialized_start=2944
-  _globals['_LISTTOPICSREQUEST']._serialized_end=2989
-  _globals['_LISTTOPICSRESPONSE']._serialized_start=2991
-  _globals['_LISTTOPICSRESPONSE']._serialized_end=3092
-  _globals['_DESCRIBETOPICREQUEST']._serialized_start=3094
-  _globals['_DESCRIBETOPICREQUEST']._serialized_end=3145
-  _globals['_DESCRIBETOPICRESPONSE']._serialized_start=3147
-  _globals['_DESCRIBETOPICRESPONSE']._serialized_end=3250
-  _globals['_DELETERECORDSREQUEST']._serialized_start=3253
-  _globals['_DELETERECORDSREQUEST']._serialized_end=3418
-  _globals['_DELETERECORDSRESPONSE']._serialized_start=3420
-  _globals['_DELETERECORDSRESPONSE']._serialized_end=3512
-  _globals['_QUOTA']._serialized_start=3514
-  _globals['_QUOTA']._serialized_end=3620
-  _globals['_SETQUOTAREQUEST']._serialized_start=3622
-  _globals['_SETQUOTAREQUEST']._serialized_end=3672
-  _globals['_SETQUOTARESPONSE']._serialized_start=3674
-  _globals['_SETQUOTARESPONSE']._serialized_end=3735
-  _globals['_DELETEQUOTAREQUEST']._serialized_start=3737
-  _globals['_DELETEQUOTAREQUEST']._serialized_end=3776
-  _globals['_DELETEQUOTARESPONSE']._serialized_start=3778
-  _globals['_DELETEQUOTARESPONSE']._serialized_end=3842
-  _globals['_LISTQUOTASREQUEST']._serialized_start=3844
-  _globals['_LISTQUOTASREQUEST']._serialized_end=3863
-  _globals['_LISTQUOTASRESPONSE']._serialized_start=3865
-  _globals['_LISTQUOTASRESPONSE']._serialized_end=3962
-  _globals['_ADMIN']._serialized_start=3965
-  _globals['_ADMIN']._serialized_end=4749
+  _globals['_CREATETOPICREQUEST']._serialized_end=1094
+  _globals['_REPLICAASSIGNMENT']._serialized_start=1096
+  _globals['_REPLICAASSIGNMENT']._serialized_end=1133
+  _globals['_NEWQUEUEGROUP']._serialized_start=1135
+  _globals['_NEWQUEUEGROUP']._serialized_end=1213
+  _globals['_CREATETOPICRESPONSE']._serialized_start=1215
+  _globals['_CREATETOPICRESPONSE']._serialized_end=1342
+  _globals['_CREATETOPICSREQUEST']._serialized_start=1344
+  _globals['_CREATETOPICSREQUEST']._serialized_end=1412
+  _globals['_CREATETOPICRESULT']._serialized_start=1414
+  _globals['_CREATETOPICRESULT']._serialized_end=1517
+  _globals['_CREATETOPICSRESPONSE']._serialized_start=1519
+  _globals['_CREATETOPICSRESPONSE']._serialized_end=1631
+  _globals['_ALTERTOPICREQUEST']._serialized_start=1634
+  _globals['_ALTERTOPICREQUEST']._serialized_end=2699
+  _globals['_ALTERTOPICRESPONSE']._serialized_start=2701
+  _globals['_ALTERTOPICRESPONSE']._serialized_end=2801
+  _globals['_DELETETOPICREQUEST']._serialized_start=2803
+  _globals['_DELETETOPICREQUEST']._serialized_end=2873
+  _globals['_DELETETOPICRESPONSE']._serialized_start=2875
+  _globals['_DELETETOPICRESPONSE']._serialized_end=2965
+  _globals['_LISTTOPICSREQUEST']._serialized_start=2967
+  _globals['_LISTTOPICSREQUEST']._serialized_end=3012
+  _globals['_LISTTOPICSRESPONSE']._serialized_start=3014
+  _globals['_LISTTOPICSRESPONSE']._serialized_end=3115
+  _globals['_DESCRIBETOPICREQUEST']._serialized_start=3117
+  _globals['_DESCRIBETOPICREQUEST']._serialized_end=3168
+  _globals['_DESCRIBETOPICRESPONSE']._serialized_start=3170
+  _globals['_DESCRIBETOPICRESPONSE']._serialized_end=3273
+  _globals['_DELETERECORDSREQUEST']._serialized_start=3276
+  _globals['_DELETERECORDSREQUEST']._serialized_end=3441
+  _globals['_DELETERECORDSRESPONSE']._serialized_start=3443
+  _globals['_DELETERECORDSRESPONSE']._serialized_end=3535
+  _globals['_QUOTA']._serialized_start=3537
+  _globals['_QUOTA']._serialized_end=3643
+  _globals['_SETQUOTAREQUEST']._serialized_start=3645
+  _globals['_SETQUOTAREQUEST']._serialized_end=3695
+  _globals['_SETQUOTARESPONSE']._serialized_start=3697
+  _globals['_SETQUOTARESPONSE']._serialized_end=3758
+  _globals['_DELETEQUOTAREQUEST']._serialized_start=3760
+  _globals['_DELETEQUOTAREQUEST']._serialized_end=3799
+  _globals['_DELETEQUOTARESPONSE']._serialized_start=3801
+  _globals['_DELETEQUOTARESPONSE']._serialized_end=3865
+  _globals['_LISTQUOTASREQUEST']._serialized_start=3867
+  _globals['_LISTQUOTASREQUEST']._serialized_end=3886
+  _globals['_LISTQUOTASRESPONSE']._serialized_start=3888
+  _globals['_LISTQUOTASRESPONSE']._serialized_end=3985
+  _globals['_ADMIN']._serialized_start=3988
+  _globals['_ADMIN']._serialized_end=4772
 # @@protoc_insertion_point(module_scope)

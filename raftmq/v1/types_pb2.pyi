@@ -352,6 +352,7 @@ class Record(_message.Message):
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     KAFKA_TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    SOURCE_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     value: _builtins.bytes
     timestamp_ms: _builtins.int
@@ -371,6 +372,10 @@ class Record(_message.Message):
     """The timestamp 0 or -1 of a Kafka record, which `timestamp_ms` cannot express. Only Kafka
     clients get it, and only if `timestamp_ms` is 0.
     """
+    source_append_time_ms: _builtins.int
+    """For a mirrored record without a timestamp, its append time in the source cluster. Kafka clients
+    get it as the record's timestamp, as they did there.
+    """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -385,10 +390,11 @@ class Record(_message.Message):
         expires_at_ms: _builtins.int = ...,
         priority: _builtins.int = ...,
         kafka_timestamp_ms: _builtins.int | None = ...,
+        source_append_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms", "_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms", "_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms", "_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "source_append_time_ms", b"source_append_time_ms", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__kafka_timestamp_ms: _TypeAlias = _typing.Literal["kafka_timestamp_ms"]  # noqa: Y015
     _WhichOneofArgType__kafka_timestamp_ms: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms"]  # noqa: Y015
@@ -450,6 +456,7 @@ class BatchHeader(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     KEEPS_NULLS_FIELD_NUMBER: _builtins.int
+    SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """Number of records, at least 1."""
     codec: Global___Codec.ValueType
@@ -480,6 +487,8 @@ class BatchHeader(_message.Message):
     """For CODEC_KAFKA: set `Header.no_value` and `Record.kafka_timestamp_ms` when the records are
     converted. The Kafka listener sets this from cluster version 13 on.
     """
+    source_end_offset: _builtins.int
+    """In a mirrored topic, the end of the source partition when the batch was copied."""
     def __init__(
         self,
         *,
@@ -496,10 +505,11 @@ class BatchHeader(_message.Message):
         message_id: _builtins.str = ...,
         priority: _builtins.int = ...,
         keeps_nulls: _builtins.bool = ...,
+        source_end_offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "crc32c", b"crc32c"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "codec", b"codec", "count", b"count", "crc32c", b"crc32c", "first_sequence", b"first_sequence", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "keeps_nulls", b"keeps_nulls", "last_timestamp_ms", b"last_timestamp_ms", "message_id", b"message_id", "priority", b"priority", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raw_size", b"raw_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "codec", b"codec", "count", b"count", "crc32c", b"crc32c", "first_sequence", b"first_sequence", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "keeps_nulls", b"keeps_nulls", "last_timestamp_ms", b"last_timestamp_ms", "message_id", b"message_id", "priority", b"priority", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raw_size", b"raw_size", "source_end_offset", b"source_end_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__crc32c: _TypeAlias = _typing.Literal["crc32c"]  # noqa: Y015
     _WhichOneofArgType__crc32c: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c"]  # noqa: Y015

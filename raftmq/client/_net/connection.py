@@ -29,6 +29,7 @@ from raftmq.v1 import (
     connections_pb2_grpc,
     exchanges_pb2_grpc,
     groups_pb2_grpc,
+    mirrors_pb2_grpc,
     monitoring_pb2_grpc,
     plans_pb2_grpc,
     queue_pb2_grpc,
@@ -149,6 +150,7 @@ class NodeChannel:
         self.backup = backup_pb2_grpc.BackupStub(methods)
         self.access = access_pb2_grpc.AccessStub(methods)
         self.connections = connections_pb2_grpc.ConnectionsStub(methods)
+        self.mirrors = mirrors_pb2_grpc.MirrorsStub(methods)
         self.monitoring = monitoring_pb2_grpc.MonitoringStub(methods)
         self.plans = plans_pb2_grpc.PlansStub(methods)
         self.transactions = transactions_pb2_grpc.TransactionsStub(methods)

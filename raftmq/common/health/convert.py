@@ -56,6 +56,7 @@ def topic(wire: broker_pb2.TopicInfo) -> TopicDescription:
         partitions=tuple(partition(p) for p in sorted(wire.partitions, key=lambda p: p.partition)),
         replication_factor=wire.replication_factor,
         version=wire.version,
+        mirror_source=wire.mirror_source,
         **settings,
     )
 

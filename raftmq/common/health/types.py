@@ -36,6 +36,8 @@ class TopicDescription(TopicSettings, _TopicLayout):
 
     version: int = 0
     """Starts at 1, and grows whenever the settings are altered."""
+    mirror_source: str = ""
+    """The cluster and topic that this read-only topic is copied from, or "" if it is not mirrored."""
 
 
 @frozen

@@ -98,6 +98,14 @@ class PartitionsAdded:
 
 
 @frozen
+class MirrorSourceSet:
+    """A new topic became a mirror of `source`, or was promoted if `source` is empty. Its version rises by one."""
+
+    topic_id: int
+    source: str
+
+
+@frozen
 class TopicDeleted:
     topic_id: int
 
@@ -219,6 +227,7 @@ Event = (
     | TopicCreated
     | TopicAltered
     | PartitionsAdded
+    | MirrorSourceSet
     | TopicDeleted
     | ProducerIdsAllocated
     | ClusterVersionRaised

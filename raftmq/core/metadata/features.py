@@ -22,7 +22,14 @@ from typing import Any
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.core.metadata.acls import RulesSet
-from raftmq.core.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
+from raftmq.core.metadata.events import (
+    ClusterVersionRaised,
+    Event,
+    MirrorSourceSet,
+    PartitionsAdded,
+    TopicAltered,
+    TopicCreated,
+)
 from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
@@ -47,7 +54,7 @@ BROUGHT = {
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
     12: "queues and topics of the clients of SQS and SNS, access keys",
-    13: "metadata snapshots, and the corrected rules for queues, log compaction and timers",
+    13: "metadata snapshots, mirrored topics, and the corrected rules for queues, log compaction and timers",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -85,6 +92,7 @@ KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired p
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
 REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of ``records.batch.MIRRORED_VERSION``
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
@@ -102,6 +110,8 @@ def needed_for(event: Event) -> int:
         return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, MirrorSourceSet):
+        return MIRRORS
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, SessionEnded):

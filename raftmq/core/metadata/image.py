@@ -79,6 +79,8 @@ class TopicRecord:
     version: int = 1
     """Rises by one whenever the settings are altered, or partitions are added."""
     kind: TopicKind = TopicKind.RECORDS
+    mirror_source: str = ""
+    """Identifies the topic that this one mirrors. Unless it is empty, only a mirror can write to this topic."""
 
     @property
     def replicas(self) -> int:
@@ -309,6 +311,9 @@ class MetadataImage:
             case events.TopicAltered(topic_id, settings):
                 topic = self._topic(topic_id, "altered")
                 return self._with_topic(replace(topic, settings=settings, version=topic.version + 1))
+            case events.MirrorSourceSet(topic_id, source):
+                topic = self._topic(topic_id, "mirrored")
+                return self._with_topic(replace(topic, mirror_source=source, version=topic.version + 1))
             case events.PartitionsAdded():
                 return self._add_partitions(event)
             case events.TopicDeleted(topic_id):

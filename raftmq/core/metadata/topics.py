@@ -20,6 +20,7 @@ from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
 from raftmq.common.schema import Value
 from raftmq.core.metadata.events import (
     Event,
+    MirrorSourceSet,
     PartitionAssigned,
     PartitionsAdded,
     TopicAltered,
@@ -47,6 +48,7 @@ INTERNAL_PARTITIONS = 8
 _INTERNAL_BATCH_BYTES = 1024 * 1024
 
 _NAME_SHOWN = 253
+_MIRROR_SOURCE_MAX = 512
 _REPLICAS_MAX = 2**31 - 1
 
 
@@ -85,6 +87,8 @@ class CreateTopic:
     """The node ids of each partition. If it is empty, the controller chooses them."""
     states_retention: bool = False
     """Whether the request has a retention, which may be 0 for "forever"."""
+    mirror_source: str = ""
+    """If it is not empty, the topic is a read-only mirror of the topic that this text identifies."""
 
     @property
     def takes_default_retention(self) -> bool:
@@ -123,6 +127,10 @@ def create_topic(
     than the cluster may have) or NotEnoughReplicas (too few nodes are up for a majority of the replicas).
     """
     check_name(request.name)
+    if len(request.mirror_source) > _MIRROR_SOURCE_MAX or not request.mirror_source.isprintable():
+        raise InvalidArgument(
+            f"mirror_source must have at most {_MIRROR_SOURCE_MAX} printable characters", field="mirror_source"
+        )
     if request.name in image.topics:
         raise AlreadyExists(f"topic {request.name} exists", field="name")
     partitions = request.partitions or policy.partitions
@@ -153,10 +161,11 @@ def create_topic(
         placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
         placed = led_by(request.leader, candidates, placed)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
+    mirrored = [MirrorSourceSet(created.topic_id, request.mirror_source)] if request.mirror_source else []
     if not request.queue_groups:
-        return [created]
+        return [created, *mirrored]
     # The groups come first, so that they treat all partitions as added, and read them from the first record.
-    return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
+    return [*first_groups(image.replay(created), request.name, request.queue_groups), created, *mirrored]
 
 
 def create_internal_topic(

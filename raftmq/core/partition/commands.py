@@ -57,6 +57,8 @@ DUE_VERSION = 10
 """Queue commands that need ``queues.settings.DUE_RULES``, have priorities above 9 or the sizes of values, or forget
 record ids. Allowed from ``features.DUE_TIMES`` on.
 """
+MIRROR_VERSION = 10
+"""`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
 NEWEST_VERSION = DUE_VERSION
 
 
@@ -110,7 +112,12 @@ class CompactCommand:
     """Earlier targets and their times, in ascending order of offset."""
 
 
-PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | QueueCommand
+@frozen
+class FenceMirrorCommand:
+    """Makes the partition reject mirrored batches from this entry on. See ``partition.mirror``."""
+
+
+PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | FenceMirrorCommand | QueueCommand
 
 
 def version_of(command: PartitionCommand) -> int:
@@ -118,7 +125,7 @@ def version_of(command: PartitionCommand) -> int:
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):
-        return VERSION
+        return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
     if any(map(_needs_due_version, command.ops)):
         return DUE_VERSION
     return max((_version_of_op(op) for op in command.ops), default=QUEUE_VERSION)
@@ -156,6 +163,8 @@ def _version_of_op(op: QueueOp) -> int:
             return DEPTHS_VERSION
         case Reserve():
             return RESERVE_VERSION
+        case Enqueue(is_gap=True):
+            return MIRROR_VERSION
         case Enqueue(hidden=hidden) if hidden:
             return RESERVE_VERSION
         case _:
@@ -173,6 +182,8 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(window=to_fields(window))
         case CompactCommand():
             message = storage_pb2.PartitionCommand(fold=to_fields(command))
+        case FenceMirrorCommand():
+            message = storage_pb2.PartitionCommand(fence_mirror=storage_pb2.FenceMirrorCommand())
         case QueueCommand():
             message = storage_pb2.PartitionCommand(queue=command_to_proto(command))
     return message.SerializeToString()
@@ -210,6 +221,8 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return WindowCommand(from_message(Window, message.window))
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
+        case "fence_mirror":
+            return FenceMirrorCommand()
         case "queue":
             return command_from_proto(message.queue)
         case _:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 
 from google.protobuf.message import DecodeError
@@ -23,6 +24,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
+from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
 from raftmq.core.partition.producers import (
     APPEND,
     EXPIRY_MS,
@@ -46,6 +48,7 @@ from raftmq.core.records.batch import (
     FLAG_CONTROL,
     FLAG_TRANSACTIONAL,
     FLAG_UNNUMBERED,
+    MIRRORED_VERSION,
     RECORD_IDS_VERSION,
     TRANSACTION_VERSION,
     VERDICTS_VERSION,
@@ -53,6 +56,7 @@ from raftmq.core.records.batch import (
     message_id_of,
 )
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.mirrored import fits_entry
 from raftmq.core.records.record_ids import read_record_ids
 from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
 from raftmq.errors import RaftmqError
@@ -63,6 +67,7 @@ APPLIED_KEY = b""
 _PRODUCER_KEY = struct.Struct(">Q")
 _MESSAGE_ID_KEY = struct.Struct(">Q")
 _OFFSET_KEY = struct.Struct(">Q")
+_UNREADABLE_HEADER = "holds a batch whose header cannot be read"
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 """A row of derived state. The value None deletes the row."""
@@ -100,6 +105,7 @@ class PartitionMachine(StateMachine):
         self.message_ids = MessageIdTable()
         self.transactions = Transactions()
         self.queues = Queues()
+        self.mirror = NO_MIRROR
         self.compaction_target: CompactCommand | None = None
         """The compaction target (``partition.compaction``), or None if none was ever set."""
         self.prioritized_below = 0
@@ -234,6 +240,8 @@ class PartitionMachine(StateMachine):
             applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
         if self.compaction_target is not None:
             applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
+        if self.mirror is not NO_MIRROR:
+            applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
         return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
 
     def _restore_applied(self, row: storage_pb2.AppliedRow) -> None:
@@ -243,6 +251,7 @@ class PartitionMachine(StateMachine):
         self.raft_start = LogIndex(max(1, row.raft_start))
         self.log_tick = row.log_tick
         self.wall_ms = WallMs(row.wall_ms)
+        self.mirror = from_message(MirrorState, row.mirror) if row.HasField("mirror") else NO_MIRROR
         self.compaction_target = (
             checked_compact_command(from_message(CompactCommand, row.fold)) if row.HasField("fold") else None
         )
@@ -273,6 +282,9 @@ class PartitionMachine(StateMachine):
         partition would have a gap. Such a batch means that this replica's state differs from the leader's, so the
         partition stops.
         """
+        if entry.version == MIRRORED_VERSION:
+            self._apply_mirrored(entry)
+            return ()
         batch = _read_batch(entry)
         now = Now(entry.log_tick, entry.wall_ms)
         if batch.flags & FLAG_CONTROL:
@@ -291,6 +303,23 @@ class PartitionMachine(StateMachine):
             return self.queues.apply(QueueCommand(settles), now, Bounds(self.whole_from, self.next_offset))
         self.queues.pass_time(now)
         return ()
+
+    def _apply_mirrored(self, entry: LogEntry) -> None:
+        """Apply a batch of a mirror, after verifying that the partition accepts one (``partition.mirror``)."""
+        try:
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+        except DecodeError:
+            raise poison(entry, _UNREADABLE_HEADER) from None
+        if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
+            raise poison(entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch")
+        if not self.mirror.accepts(entry.base_offset):
+            raise poison(entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}")
+        self.mirror = MirrorState(entry.next_offset, Offset(header.source_end_offset), entry.wall_ms)
+        if header.flags & FLAG_CONTROL:
+            self.transactions.skip_from(entry.base_offset)
+        if header.priority:
+            self.prioritized_below = entry.next_offset
+        self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
 
     def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
         """Return the queue settlements, such as acks, that are stored in a batch's entry. The leader validated them."""
@@ -407,6 +436,8 @@ class PartitionMachine(StateMachine):
                 # Ids that have left the old window stay forgotten under a wider one.
                 self._forget_ids(entry.log_tick)
                 self.message_ids.window = window
+            case commands.FenceMirrorCommand():
+                self.mirror = replace(self.mirror, is_fenced=True)
             case CompactCommand():
                 self.compaction_target = accepted(
                     self.compaction_target, command, self.compactable_before(), entry.index
@@ -440,12 +471,12 @@ def _placement(entry: LogEntry) -> LogPosition:
 def _read_batch(entry: LogEntry) -> _Batch:
     if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
         raise poison(
-            entry, f"holds a batch of version {entry.version}, but this node supports only up to {RECORD_IDS_VERSION}"
+            entry, f"holds a batch of version {entry.version}, but this node supports only up to {MIRRORED_VERSION}"
         )
     try:
         header = types_pb2.BatchHeader.FromString(entry.inline)
     except DecodeError:
-        raise poison(entry, "holds a batch whose header cannot be read") from None
+        raise poison(entry, _UNREADABLE_HEADER) from None
     if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
         raise poison(
             entry,

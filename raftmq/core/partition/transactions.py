@@ -84,7 +84,8 @@ class Transactions:
 
     def __init__(self) -> None:
         self.began: Offset | None = None
-        """The first offset that ever belonged to a transaction. If it is None, readers have nothing to skip."""
+        """The first offset that ever belonged to a transaction or to a mirrored gap. If it is None, readers have
+        nothing to skip."""
         self._open: dict[ProducerId, Offset] = {}
         """The first offset of each open transaction that has records. The order is ascending, because a transaction
         begins at the end of the log.
@@ -128,6 +129,11 @@ class Transactions:
         self._open.setdefault(producer_id, base_offset)
         if self.began is None:
             self.began = base_offset
+
+    def skip_from(self, offset: Offset) -> None:
+        """Record that a control batch other than a marker was applied at `offset`, which readers must skip too."""
+        if self.began is None:
+            self.began = offset
 
     def end(self, producer_id: ProducerId, marker: Offset, *, commit: bool) -> Aborted | None:
         """Apply a transaction marker, and return the aborted transaction that readers must now skip, if any."""

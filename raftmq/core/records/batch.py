@@ -44,6 +44,8 @@ TRANSACTION_VERSION = 3
 """The version of a transactional batch and of a transaction marker."""
 RECORD_IDS_VERSION = 4
 """The version of a batch with an id for each record. The ids follow its header too (``records.record_ids``)."""
+MIRRORED_VERSION = 5
+"""The version of a batch that keeps the offsets of another cluster, and may have gaps (``records.mirrored``)."""
 _APPENDIX_TAG = b"\xa2\x06"
 """The tag of the length-delimited field 100, which holds what follows a header."""
 
@@ -122,6 +124,8 @@ class CheckedBatch:
     former_ids: tuple[str, ...] = ()
     """A second id for each record, or none. The leader looks them up, and they are not stored."""
     sequencing: Sequencing = Sequencing.STRICT
+    span: int = 0
+    """The number of offsets that a mirrored batch covers. Other batches have 0, and cover `count` offsets."""
 
     @property
     def version(self) -> int:

@@ -104,6 +104,11 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
     return [record.key if record.HasField("key") else None for record in records]
 
 
+def decode_offset_deltas(record_set: types_pb2.RecordSet, raw: bytes) -> list[int]:
+    """Return the offset deltas of the records that have one, given the result of ``open_record_set``."""
+    return _joined(record_set, raw).offset_delta[:]
+
+
 def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
     """Parse the columns from `raw`, the bytes that `record_set` was parsed from."""
     if record_set.ByteSize() != len(raw):

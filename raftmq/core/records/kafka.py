@@ -348,7 +348,7 @@ def timestamp_of(record: types_pb2.Record, append_time_ms: int) -> int:
         return record.timestamp_ms
     if record.HasField("kafka_timestamp_ms"):
         return NO_TIMESTAMP if record.kafka_timestamp_ms else 0
-    return append_time_ms
+    return record.source_append_time_ms or append_time_ms
 
 
 def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:

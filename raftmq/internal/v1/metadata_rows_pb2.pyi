@@ -154,6 +154,7 @@ class MetadataTopicRow(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -161,6 +162,7 @@ class MetadataTopicRow(_message.Message):
     """A serialized TopicAltered in which only the settings are set."""
     version: _builtins.int
     kind: _builtins.int
+    mirror_source: _builtins.str
     def __init__(
         self,
         *,
@@ -170,10 +172,11 @@ class MetadataTopicRow(_message.Message):
         settings: _builtins.bytes = ...,
         version: _builtins.int = ...,
         kind: _builtins.int = ...,
+        mirror_source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_source", b"mirror_source", "name", b"name", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -349,8 +349,11 @@ class QueueIntroduce(_message.Message):
     SPECIALS_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
+    IS_GAP_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     next: _builtins.int
+    is_gap: _builtins.bool
+    """From command version 10 on: no offset in the range has a record, and the lists are empty."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Hash of each record's key, 0: none. Empty: no record has one."""
@@ -381,10 +384,11 @@ class QueueIntroduce(_message.Message):
         specials: _abc.Iterable[Global___QueueSpecial] | None = ...,
         hidden: _abc.Iterable[_builtins.int] | None = ...,
         sizes: _abc.Iterable[_builtins.int] | None = ...,
+        is_gap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "hidden", b"hidden", "keys", b"keys", "lanes", b"lanes", "next", b"next", "sizes", b"sizes", "specials", b"specials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "hidden", b"hidden", "is_gap", b"is_gap", "keys", b"keys", "lanes", b"lanes", "next", b"next", "sizes", b"sizes", "specials", b"specials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,7 @@ from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, Routing
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.mirrors import MirrorService
 from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.record_search import SearchMethods
@@ -91,6 +92,7 @@ def register_services(
         **ExchangeService(view, publishing, dispatcher).entries(),
         **groups.entries(),
         **PollMethod(view, dispatcher, rng).entries(),
+        **MirrorService(view, dispatcher, queue_groups, clock).entries(),
         **BackupService(view, copies).entries(),
         **MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
         **SearchMethods(view, dispatcher).entries(),

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.features import AMQP, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
+from raftmq.core.metadata.features import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.shared_queues import keeps_topic
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
@@ -45,6 +45,7 @@ class AdminService:
         create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
         alter = self._view.understood(alter, AMQP, _is_recent)
         create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
+        create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
         alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
         return {
             "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
@@ -79,6 +80,7 @@ class AdminService:
                 request.leader_node_id,
                 _assignments(request),
                 states_retention=request.HasField("retention"),
+                mirror_source=request.mirror_source,
             ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,

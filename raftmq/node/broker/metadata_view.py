@@ -13,10 +13,19 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.features import raised_to
 from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.shared_queues import limiting_groups
+from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, Unimplemented, UnknownPartition, UnknownTopic
+from raftmq.errors import (
+    ClusterTooOld,
+    InvalidArgument,
+    NotReady,
+    TopicReadOnly,
+    Unimplemented,
+    UnknownPartition,
+    UnknownTopic,
+)
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
 from raftmq.node.broker.routing import Routing
@@ -152,7 +161,12 @@ class MetadataView:
         return list(found.values())
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
-        """Return the limits that `topic` and its back-pressure queue groups impose on each append."""
+        """Return the limits that `topic` and its back-pressure queue groups impose on each append.
+
+        Every writer except a mirror calls this, so it also raises the errors of ``expect_writable``.
+        """
+        if topic.mirror_source:
+            self.expect_writable(topic)
         groups = self.controller.image.queue_groups_of(topic.topic_id)
         return TopicLimits(
             topic.settings.min_in_sync_replicas,
@@ -160,6 +174,20 @@ class MetadataView:
             topic.settings.depth,
             limiting_groups(groups) if groups else (),
         )
+
+    def expect_writable(self, topic: TopicRecord) -> None:
+        """Raise TopicReadOnly if `topic` is mirrored, or NotReady if its promotion has begun.
+
+        A topic is mirrored from its creation on, so stale metadata never admits a write. It could reject one just after
+        a promotion, which is why the error is retriable once a local replica is fenced.
+        """
+        if not topic.mirror_source:
+            return
+        replicas = (self.local_partitions.replicas.group(partition.group) for partition in topic.partitions)
+        machines = (replica.machine for replica in replicas if replica is not None)
+        if any(isinstance(machine, PartitionMachine) and machine.mirror.is_fenced for machine in machines):
+            raise NotReady(f"topic {topic.name} is read-only until its promotion has finished", field="topic")
+        raise TopicReadOnly(f"topic {topic.name} is a mirror, and is read-only until it is promoted", field="topic")
 
     def expect_version(self, needed: int) -> None:
         """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""
@@ -247,6 +275,7 @@ class MetadataView:
             hash_slots=HASH_SLOTS,
             version=topic.version,
             internal=topic.kind is not TopicKind.RECORDS,
+            mirror_source=topic.mirror_source,
         )
         TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(topic.settings), info)
         if not topic.settings.message_id_window_ms:  # created before topics had it

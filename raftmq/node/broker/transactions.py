@@ -165,6 +165,7 @@ class TransactionService:
         for position, named in enumerate(request.partitions):
             topic = self._view.topic(named.topic, f"partitions[{position}].topic", named.topic_id)
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")
+            self._view.expect_writable(topic)  # the transaction's marker would take an offset
             partitions.append(TopicPartition(topic.topic_id, named.partition))
         if request.groups and GROUPS_TOPIC not in self._view.controller.image.topics:
             # The outcome is resent until these groups' coordinators acknowledge it, so they must exist.

@@ -1,5 +1,5 @@
-"""Counts the offsets of a log that consumers never receive: transaction markers and the records of aborted
-transactions.
+"""Counts the offsets of a log that consumers never receive: transaction markers, the records of aborted
+transactions, and the gaps of a mirrored topic.
 
 Depth limits must not count these offsets. A consumer cannot commit past a record that it never receives, so they could
 keep a partition full forever. The index is built from the headers of applied entries, like ``log.Extents``, and is
@@ -8,7 +8,8 @@ never stored. Records of an open transaction count as visible, because they may 
 Hidden offsets are kept as *runs*, with running totals, so that a query is one binary search. To bound memory, old runs
 are merged across the visible records between them. Counts from an offset inside a merged run are too high by at most
 those records, and runs are merged only if 64 times as many visible records follow. So a count of visible records is
-never too low, at most a 64th too high, and exact where there is nothing to read.
+never too low, at most a 64th too high, and exact where there is nothing to read. A sparse mirrored batch is one such
+run from the start, so a count from inside it is too high by at most its records.
 """
 
 from __future__ import annotations
@@ -17,7 +18,13 @@ from bisect import bisect_right
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, TRANSACTION_VERSION
+from raftmq.core.records.batch import (
+    FLAG_COMMIT,
+    FLAG_CONTROL,
+    FLAG_TRANSACTIONAL,
+    MIRRORED_VERSION,
+    TRANSACTION_VERSION,
+)
 from raftmq.core.records.entry import LogEntry
 from raftmq.v1 import types_pb2
 
@@ -64,11 +71,16 @@ class HiddenOffsets:
 
     def add(self, entry: LogEntry) -> None:
         """Record an applied entry. Its payload is not needed."""
-        if entry.version != TRANSACTION_VERSION or not entry.count:
+        if entry.version not in (TRANSACTION_VERSION, MIRRORED_VERSION) or not entry.count:
             return
         header = types_pb2.BatchHeader.FromString(entry.inline)
         run = _Run(entry.base_offset, entry.next_offset, entry.count, entry.stored_bytes)
-        if header.flags & FLAG_CONTROL:
+        if entry.version == MIRRORED_VERSION:
+            if header.flags & FLAG_CONTROL:
+                self._insert([run])
+            elif header.count < entry.count:
+                self._insert([run._replace(records=entry.count - header.count, size=0)])
+        elif header.flags & FLAG_CONTROL:
             batches = self._open.pop(header.producer_id, [])
             self._insert([run] if header.flags & FLAG_COMMIT else [*batches, run])
         elif header.flags & FLAG_TRANSACTIONAL:
@@ -111,7 +123,7 @@ class HiddenOffsets:
         for run in sorted([*later, *new]):
             if not runs:
                 runs.append(run)
-            elif run.first == (last := runs[-1]).end:
+            elif run.first == (last := runs[-1]).end and not (last.visible or run.visible):
                 runs[-1] = last.joined(run)
             else:
                 runs.append(_Run(*run[:4], last.records_before + last.records, last.size_before + last.size))

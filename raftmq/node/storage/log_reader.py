@@ -157,4 +157,4 @@ def _payload(payloads: Cursor, key: bytes) -> bytes:
 def _batch(base: Offset, row: OffsetRow, payload: bytes) -> BatchRow:
     if len(payload) != row.payload_length or crc32c(payload) != row.payload_crc:
         raise StorageError(f"the payload of the batch at offset {base} fails its checksum")
-    return BatchRow(base, row.count, row.index, row.term, row.wall_ms, row.header, payload)
+    return BatchRow(base, row.count, row.index, row.term, row.wall_ms, row.header, payload).with_gaps()

@@ -21,6 +21,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, O
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows, crc32c, decode
 from raftmq.core.records.membership import decode_membership
+from raftmq.core.records.mirrored import fits_entry
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.core.state_machine_factory import machine_of
 from raftmq.node.interfaces import Anchor, ReplicaRow, StateKind, StorageError
@@ -219,7 +220,7 @@ class _Check:
         except DecodeError:
             report.problem(f"entry {index}: its batch header cannot be read")
         else:
-            if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
+            if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
                 report.problem(f"entry {index}: its batch header belongs to another batch")
         stored = offsets.take(pair_key(self._row.generation, entry.base_offset))
         if stored is None:

@@ -106,6 +106,7 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
     # Clients retry this code silently until their timeout, so producers wait for capacity.
     errors.Exhausted: ErrorCode.NOT_ENOUGH_REPLICAS,
     errors.OverflowDropped: ErrorCode.POLICY_VIOLATION,
+    errors.TopicReadOnly: ErrorCode.POLICY_VIOLATION,
     errors.UnknownTopic: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     errors.UnknownPartition: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     errors.UnknownGroup: ErrorCode.GROUP_ID_NOT_FOUND,

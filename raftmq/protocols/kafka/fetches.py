@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftmq.core.records import kafka
-from raftmq.core.records.batch import open_record_set
+from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
@@ -211,6 +211,10 @@ async def _written(batches: Sequence[types_pb2.StoredBatch], by_log: bool) -> by
             written.append(kafka.write_batch(stored, None, by_log=by_log))
             continue
         record_set, _ = open_record_set(stored.header, stored.records)
+        if stored.header.flags & FLAG_CONTROL:  # a gap of a mirrored topic, since markers are in Kafka's format
+            end = stored.base_offset + record_set.records[0].offset_delta + 1
+            written.append(kafka.write_gap(end, stored.leader_epoch))
+            continue
         written.append(kafka.write_batch(stored, record_set, by_log=by_log))
         await asyncio.sleep(0)  # each conversion takes milliseconds, so yield between them
     return b"".join(written)

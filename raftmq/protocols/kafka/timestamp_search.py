@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka
-from raftmq.core.records.batch import open_records
+from raftmq.core.records.batch import FLAG_CONTROL, open_records
 from raftmq.errors import CorruptBatch
 from raftmq.node.interfaces import BatchRow
 from raftmq.v1 import types_pb2
@@ -219,9 +219,12 @@ def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple
 
 
 def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
-    """Yield the offset and timestamp of the batch's records from `start` on. An unreadable batch has none."""
+    """Yield the offset and timestamp of the batch's records from `start` on. A gap or unreadable batch has none."""
+    header = types_pb2.BatchHeader.FromString(batch.header)
+    if batch.span and header.flags & FLAG_CONTROL:
+        return
     try:
-        records = open_records(types_pb2.BatchHeader.FromString(batch.header), batch.payload)
+        records = open_records(header, batch.payload)
     except CorruptBatch:
         return
     for position, record in enumerate(records):

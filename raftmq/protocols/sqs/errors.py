@@ -32,6 +32,7 @@ _BY_KIND: tuple[tuple[type[RaftmqError], str, int], ...] = (
     (errors.LeaseExpired, "ReceiptHandleIsInvalid", 400),
     (errors.ClusterTooOld, "UnsupportedOperation", 400),
     (errors.Unimplemented, "UnsupportedOperation", 400),
+    (errors.TopicReadOnly, "UnsupportedOperation", 400),
     (errors.PreconditionFailed, "OverLimit", 403),
     (errors.InvalidArgument, "InvalidParameterValue", 400),
     (errors.MessageTooLarge, "InvalidParameterValue", 400),

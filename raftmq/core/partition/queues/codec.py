@@ -134,6 +134,7 @@ def _enqueue_to_proto(op: Enqueue) -> queues_pb2.QueueIntroduce:
         ],
         hidden=op.hidden,
         sizes=op.sizes,
+        is_gap=op.is_gap,
     )
 
 
@@ -195,8 +196,9 @@ def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
             not {special.offset for special in options} & set(hidden),
             "delivery options for an offset that has no message",
         )
+    _require(not (message.is_gap and (keys or lanes or options or hidden or message.sizes)), "records inside of a gap")
     first, following = Offset(message.first), Offset(message.next)
-    return Enqueue(group, first, following, keys, lanes, tuple(options), hidden, tuple(message.sizes))
+    return Enqueue(group, first, following, keys, lanes, tuple(options), hidden, tuple(message.sizes), message.is_gap)
 
 
 def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:

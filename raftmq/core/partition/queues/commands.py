@@ -93,6 +93,9 @@ class Enqueue:
     """
     sizes: Sequence[int] = ()
     """The size of each record's value. It is empty unless the group limits their total."""
+    is_gap: bool = False
+    """The whole range is a gap of a mirrored topic. It is closed like `hidden`, at a cost that does not depend on its
+    size."""
 
 
 @frozen

@@ -46,6 +46,9 @@ def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rej
 def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now) -> Done | Rejected:
     if op.first != group.frontier or op.next > committed:
         return Rejected(RejectReason.STALE)
+    if op.is_gap:
+        pass_over(group, op.next, (), QueueCounter.HIDDEN, now)
+        return DONE
     group.frontier = op.next
     group.open.add_range(op.first, op.next)
     if op.hidden:

@@ -27,6 +27,7 @@ from raftmq.v1 import (
     connections_pb2,
     exchanges_pb2,
     groups_pb2,
+    mirrors_pb2,
     monitoring_pb2,
     plans_pb2,
     queue_pb2,
@@ -37,6 +38,7 @@ FILES: tuple[FileDescriptor, ...] = (
     broker_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR, cluster_pb2.DESCRIPTOR, exchanges_pb2.DESCRIPTOR,
     queue_pb2.DESCRIPTOR, groups_pb2.DESCRIPTOR, backup_pb2.DESCRIPTOR, access_pb2.DESCRIPTOR,
     monitoring_pb2.DESCRIPTOR, transactions_pb2.DESCRIPTOR, plans_pb2.DESCRIPTOR, connections_pb2.DESCRIPTOR,
+    mirrors_pb2.DESCRIPTOR,
 )  # fmt: skip
 
 

@@ -34,6 +34,7 @@ from raftmq.core.partition.queues.group import OPEN_STATES, QueueGroup, RecordSt
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION, open_records
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.mirrored import record_offsets
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.interfaces import BatchRow
@@ -182,9 +183,9 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
 
 
 def _offsets(row: BatchRow) -> set[int]:
-    """Return the offsets of the records that remain in a compacted batch."""
-    records = open_records(types_pb2.BatchHeader.FromString(row.header), row.payload)
-    return {row.base_offset + record.offset_delta for record in records}
+    """Return the offsets of the records in a batch with gaps."""
+    header = types_pb2.BatchHeader.FromString(row.header)
+    return set(record_offsets(header, open_records(header, row.payload), row.base_offset))
 
 
 def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:

@@ -469,7 +469,7 @@ class MonitoringService:
                 self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
             )
         appended = f"in term {row.term}, and committed on a majority of its replicas"
-        if row.span:
+        if row.span and not row.index:
             appended = "committed, and the latest record of its key when the partition was compacted"
         events = [record_trace.event(row.wall_ms, monitoring_pb2.RECORD_EVENT_KIND_APPENDED, detail=appended)]
         events += [

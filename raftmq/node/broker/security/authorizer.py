@@ -270,6 +270,15 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Connections.CloseConnection": _OPERATE,
     "Plans.MakePlan": SIGNED_IN,  # and what the calls of the plan need
     "Plans.ApplyPlan": SIGNED_IN,
+    # WRITE alone is not enough: a mirrored topic is read-only for its producers.
+    "Mirrors.AppendMirrored": (_topic(WRITE), _topic(ALTER)),
+    "Mirrors.ReportSource": (
+        _topic(WRITE), _topic(ALTER), Need(ALTER, GROUP, "queue_positions[].group", UnknownQueueGroup),
+        _removal(destructive_requests.passes_nothing_over),
+    ),
+    "Mirrors.DescribeMirror": (_topic(DESCRIBE),),
+    "Mirrors.FenceMirror": (_topic(ALTER),),
+    "Mirrors.PromoteTopic": (_topic(ALTER),),
     "Backup.GetLogEnd": _ADMINISTER,
     "Backup.ReadLog": _ADMINISTER,
     "Backup.ReadState": _ADMINISTER,
@@ -331,7 +340,9 @@ class Authorizer:
         self._owners = owners
         self.audit = audit
         self.administrative = {full_name(name) for name, needs in NEEDS.items() if _changes(needs)} - {
-            full_name("Backup.ReadLog")  # thousands of calls, each after a GetLogEnd
+            full_name("Backup.ReadLog"),  # thousands of calls, each after a GetLogEnd
+            full_name("Mirrors.AppendMirrored"),  # a mirror calls these two all the time
+            full_name("Mirrors.ReportSource"),
         }
         """Methods whose every call is in the audit log."""
         self._of_access = {name for name in self.administrative if name.startswith(full_name("Access."))}

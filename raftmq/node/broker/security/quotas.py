@@ -33,6 +33,7 @@ PRODUCING = frozenset(
         "/raftmq.v1.Broker/Produce",
         "/raftmq.v1.Broker/ProduceStream",
         "/raftmq.v1.Exchanges/Publish",
+        "/raftmq.v1.Mirrors/AppendMirrored",
         "/raftmq.v1.Queue/AckAndPublish",
         "/raftmq.v1.Queue/Work",
     }

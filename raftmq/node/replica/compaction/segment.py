@@ -28,6 +28,7 @@ slice, provided that the segment and the log start have not changed meanwhile (`
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -42,6 +43,7 @@ from raftmq.core.partition.transactions import Aborted
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
 from raftmq.core.records.column_decoder import decode_keys
 from raftmq.core.records.entry import CorruptEntry, LogEntry
+from raftmq.core.records.mirrored import record_offsets
 from raftmq.core.records.segment import (
     DELETION,
     KEY,
@@ -310,7 +312,8 @@ class _MovedRecords:
             except RaftmqError:  # keep the batch as its producer sent it
                 self.unreadable.append(entry)
             else:
-                return self._take(entry, record_set.records, decode_keys(record_set, raw))
+                offsets = record_offsets(header, record_set.records, entry.base_offset)
+                return self._take(entry.wall_ms, record_set.records, decode_keys(record_set, raw), offsets)
         self.before = entry.next_offset
         return True
 
@@ -322,8 +325,10 @@ class _MovedRecords:
             one.first_offset <= offset < one.marker for one in self._aborted.get(ProducerId(header.producer_id), ())
         )
 
-    def _take(self, entry: LogEntry, records: Sequence[types_pb2.Record], keys: Sequence[bytes | None]) -> bool:
-        first, offset, wall_ms = self.before - entry.base_offset, entry.base_offset, entry.wall_ms
+    def _take(
+        self, wall_ms: int, records: Sequence[types_pb2.Record], keys: Sequence[bytes | None], offsets: Sequence[int]
+    ) -> bool:
+        first = bisect_left(offsets, self.before)
         while first < len(keys):
             room = CHANGES_MAX - len(self.newest) - len(self.without_key)
             if room <= 0:
@@ -333,15 +338,15 @@ class _MovedRecords:
             if None in newest:
                 del newest[None]
                 self.without_key += [
-                    _Place(Offset(offset + at), wall_ms, records, at)
+                    _Place(Offset(offsets[at]), wall_ms, records, at)
                     for at in range(first, following)
                     if keys[at] is None
                 ]
             for key, at in newest.items():
                 assert key is not None
-                self.newest[key] = _Place(Offset(offset + at), wall_ms, records, at)
+                self.newest[key] = _Place(Offset(offsets[at]), wall_ms, records, at)
             first = following
-            self.before = Offset(offset + first)
+            self.before = Offset(offsets[first - 1] + 1)
         return True
 
 

@@ -64,6 +64,7 @@ from raftmq.node.replica.leader.append import (
     nodes_of,
 )
 from raftmq.node.replica.leader.depth_limits import DepthContext, DepthLimiter
+from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Proposal
@@ -107,7 +108,9 @@ class SettledBatches:
         Unavailable if neither is known yet.
         """
         if not settled:
-            return Proposal(batch.version, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
+            return Proposal(
+                batch.version, batch.span or batch.count, batch.header_bytes, batch.payload, batch.crc, stamp
+            )
         assert self._machine is not None
         assert not batch.transaction, "in a transaction, messages are acknowledged by themselves"
         while self._in_flight and self._in_flight[0].at <= self._machine.applied_index:
@@ -185,6 +188,7 @@ class PartitionLeader:
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
+        self.mirror = MirrorLeader(replica)
         self.announced: tuple[ReplicaId, ...] | None = None
         """The in-sync replicas in the last notice to the other nodes."""
         self.all_in_sync = False

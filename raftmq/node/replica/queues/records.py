@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
+from typing import overload
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import Offset, QueueId, WallMs
 from raftmq.core.partition.queues.commands import DeliveryOptions, Enqueue
 from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, TIMESTAMP_MAX_MS, decode_records
+from raftmq.core.records.mirrored import record_offsets
 from raftmq.errors import CorruptBatch, NotLeader, NotReady, OffsetOutOfRange, RaftmqError
 from raftmq.node.interfaces import BatchRow
 from raftmq.settings import QueueSettings
@@ -33,17 +35,52 @@ BATCHES_BYTES = 16 * 1024 * 1024
 """Size of the batches that one caller holds in memory at once. The last batch may exceed it."""
 ENQUEUE_MAX = 16_384
 """Maximum number of records in one enqueue, which every replica applies in one step. A batch may hold a million."""
+GAP_MIN = 1_024
+"""A gap of a mirrored topic is skipped in one step, instead of offset by offset, if it has at least this size."""
 
 Read = Callable[[Offset, int], Awaitable[list[BatchRow]]]
 """Reads batches from an offset on, up to a soft limit in bytes. Raises RaftmqError."""
 
 
+class SparseRecords(Sequence[types_pb2.Record]):
+    """The records of a mirrored batch with gaps, indexed by offset delta. Gaps read as empty placeholders and take no
+    memory."""
+
+    def __init__(self, records: Sequence[types_pb2.Record], deltas: Sequence[int], span: int) -> None:
+        self.deltas = deltas
+        self._records = dict(zip(deltas, records, strict=True))
+        self._range = range(span)
+        self._placeholder = types_pb2.Record()
+        for record in records:
+            record.ClearField("offset_delta")  # it is meaningless without the batch
+
+    def __len__(self) -> int:
+        return len(self._range)
+
+    @overload
+    def __getitem__(self, index: int) -> types_pb2.Record: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[types_pb2.Record]: ...
+    def __getitem__(self, index: int | slice) -> types_pb2.Record | list[types_pb2.Record]:
+        if isinstance(index, slice):
+            return [self._records.get(delta, self._placeholder) for delta in self._range[index]]
+        return self._records.get(self._range[index], self._placeholder)
+
+    def is_gap(self, delta: int) -> bool:
+        return delta not in self._records
+
+    def gap_end(self, delta: int) -> int:
+        """Return the delta of the first record from `delta` on, or the batch's end if there is none."""
+        position = bisect_left(self.deltas, delta)
+        return self.deltas[position] if position < len(self.deltas) else len(self)
+
+
 @frozen
 class DecodedBatch:
-    """The decoded records of one batch. It is never empty, and its offsets have no gaps."""
+    """The decoded records of one batch. It is never empty, and has an element in `records` for each of its offsets."""
 
     base_offset: Offset
-    records: list[types_pb2.Record]
+    records: list[types_pb2.Record] | SparseRecords
     wall_ms: int
     size: int
     """Size in bytes before decoding."""
@@ -58,9 +95,14 @@ class DecodedBatch:
         return Offset(self.base_offset + len(self.records))
 
     @property
+    def count(self) -> int:
+        """The number of records, without gaps."""
+        return len(self.records.deltas if isinstance(self.records, SparseRecords) else self.records)
+
+    @property
     def memory(self) -> int:
         """Approximate memory use in bytes."""
-        return self.size + RECORD_BYTES * len(self.records)
+        return self.size + RECORD_BYTES * max(1, self.count)
 
 
 class RecordCache:
@@ -188,7 +230,7 @@ class Records:
         """Forget a batch."""
         gone = self._batches.pop(base)
         self._bytes -= gone.size
-        self._count -= 0 if gone.is_hidden else len(gone.records)
+        self._count -= 0 if gone.is_hidden else gone.count
         del self._bases[bisect_right(self._bases, base) - 1]
 
     def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
@@ -200,7 +242,7 @@ class Records:
         self._batches[row.base_offset] = decoded
         insort(self._bases, row.base_offset)
         self._bytes += decoded.size
-        self._count += 0 if decoded.is_hidden else len(decoded.records)
+        self._count += 0 if decoded.is_hidden else decoded.count
         self.mean_bytes = max(1, self._bytes // max(1, self._count))
         self._cache.use(self, decoded)
         return decoded
@@ -214,6 +256,8 @@ def without_messages(row: BatchRow) -> BatchRow:
 
 
 def _decoded(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+    if header.flags & FLAG_CONTROL and row.span:
+        return DecodedBatch(row.base_offset, SparseRecords((), (), row.span), row.wall_ms, 0)
     if header.flags & FLAG_CONTROL:
         return DecodedBatch(row.base_offset, [types_pb2.Record()] * header.count, row.wall_ms, 0, is_hidden=True)
     try:
@@ -221,6 +265,9 @@ def _decoded(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
     except CorruptBatch:
         nothing = [types_pb2.Record()] * header.count
         return DecodedBatch(row.base_offset, nothing, row.wall_ms, len(row.payload), is_readable=False)
+    if row.span:
+        sparse = SparseRecords(records, record_offsets(header, records, 0), row.span)
+        return DecodedBatch(row.base_offset, sparse, row.wall_ms, header.raw_size)
     return DecodedBatch(row.base_offset, records, row.wall_ms, header.raw_size)
 
 
@@ -260,6 +307,10 @@ def enqueue_op(
     `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
     milliseconds for the batch at an offset.
     """
+    if isinstance(sparse := batches[0].records, SparseRecords):
+        gap_end = Offset(batches[0].base_offset + sparse.gap_end(first - batches[0].base_offset))
+        if gap_end - first >= GAP_MIN:
+            return Enqueue(queue, first, gap_end, is_gap=True)
     records: list[types_pb2.Record] = []
     hidden: list[int] = []
     options: list[DeliveryOptions] = []
@@ -272,9 +323,14 @@ def enqueue_op(
             hidden += range(at, first + len(records))
         else:
             due_ms = batch.wall_ms + delay_ms if (delay_ms := delay_at(at)) else 0
+            placed: Iterable[tuple[int, types_pb2.Record]] = enumerate(records[at - first :], at)
+            if isinstance(sparse := batch.records, SparseRecords):
+                base = batch.base_offset
+                hidden += [offset for offset in range(at, first + len(records)) if sparse.is_gap(offset - base)]
+                placed = [(offset, record) for offset, record in placed if not sparse.is_gap(offset - base)]
             options += [
                 delivery_options(Offset(offset), record, priority_max, due_ms)
-                for offset, record in enumerate(records[at - first :], at)
+                for offset, record in placed
                 if due_ms or record.priority or record.deliver_at_ms or record.expires_at_ms
             ]
         if len(records) == ENQUEUE_MAX:

@@ -23,6 +23,7 @@ from raftmq.v1 import (
     cluster_pb2_grpc,
     exchanges_pb2_grpc,
     groups_pb2_grpc,
+    mirrors_pb2_grpc,
     queue_pb2_grpc,
     transactions_pb2_grpc,
 )
@@ -58,6 +59,7 @@ class SimChannel(NodeChannel):
     cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)
     exchanges: Any = exchanges_pb2_grpc.ExchangesStub(_METHODS)
     groups: Any = groups_pb2_grpc.GroupsStub(_METHODS)
+    mirrors: Any = mirrors_pb2_grpc.MirrorsStub(_METHODS)
     queue: Any = queue_pb2_grpc.QueueStub(_METHODS)
     transactions: Any = transactions_pb2_grpc.TransactionsStub(_METHODS)
 

@@ -1,0 +1,22 @@
+"""The controller's decision to promote a mirrored topic. ``partition.mirror`` explains why fencing comes first."""
+
+from __future__ import annotations
+
+from raftmq.core.metadata.events import Event, MirrorSourceSet
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import NotReady, UnknownTopic
+
+
+def promote_topic(image: MetadataImage, topic_id: int, fenced_partitions: int) -> list[Event]:
+    """Make a mirrored topic writable, given that its first `fenced_partitions` partitions reject the mirror.
+
+    Raises UnknownTopic, or NotReady if the mirror has added a partition that is not fenced.
+    """
+    topic = image.topic_by_id(topic_id)
+    if topic is None:
+        raise UnknownTopic("the topic was deleted during its promotion", field="topic")
+    if not topic.mirror_source:
+        return []
+    if len(topic.partitions) != fenced_partitions:
+        raise NotReady(f"partitions were added to topic {topic.name} during its promotion: try again")
+    return [MirrorSourceSet(topic_id, "")]

@@ -1,0 +1,37 @@
+"""The replicated state that lets a mirror copy each record exactly once, and lets a promotion stop it.
+
+A mirrored batch is valid only if both of these hold:
+
+- Every earlier offset of the partition was written by a mirror. The partition is then a prefix of its source, and its
+  end is the mirror's only checkpoint. A mirror names that end in each request, so a request that is repeated, late or
+  sent by a second mirror is rejected.
+- The partition has not been fenced by a ``FenceMirrorCommand``. A topic becomes writable only after all of its
+  partitions are fenced, so no mirrored batch can follow an application's record, however stale a node's metadata is.
+
+As for every batch, the leader decides (``replica.leader.mirror``) and each replica asserts the decision.
+"""
+
+from __future__ import annotations
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import Offset
+
+
+@frozen
+class MirrorState:
+    """How far a partition was written by a mirror. A partition that never had one keeps the defaults."""
+
+    end_offset: Offset = Offset(0)
+    """The offset after the last mirrored batch."""
+    source_end_offset: Offset = Offset(0)
+    """The end of the source partition, according to that batch."""
+    wall_ms: int = 0
+    """When that batch was appended."""
+    is_fenced: bool = False
+
+    def accepts(self, base_offset: Offset) -> bool:
+        """Return whether a mirrored batch may be appended to a partition that ends at `base_offset`."""
+        return not self.is_fenced and base_offset == self.end_offset
+
+
+NO_MIRROR = MirrorState()

@@ -1,0 +1,39 @@
+"""Helpers for the many small calls that a mirror makes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+from raftmq.errors import DeadlineExceeded, RaftmqError, UnknownPartition, UnknownTopic
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+TIMEOUT_MS = 15_000
+CONCURRENCY = 32
+
+
+def is_transient(error: RaftmqError) -> bool:
+    """Return whether a mirror should try again later. A node may not know a new topic or partition yet, and the mirror
+    finds out from the list of topics whether one was deleted."""
+    return error.retriable or isinstance(error, DeadlineExceeded | UnknownTopic | UnknownPartition)
+
+
+async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
+    """Return the results of `call` for all items, with a limited number in flight.
+
+    A failure does not keep the other calls from running. Afterwards the first error is raised, or the first one that
+    is not transient.
+    """
+    slots = asyncio.Semaphore(CONCURRENCY)
+
+    async def limited(item: T) -> R:
+        async with slots:
+            return await call(item)
+
+    results = await asyncio.gather(*map(limited, items), return_exceptions=True)
+    if errors := [result for result in results if isinstance(result, BaseException)]:
+        raise min(errors, key=lambda error: isinstance(error, RaftmqError) and is_transient(error))
+    return [result for result in results if not isinstance(result, BaseException)]

@@ -1,0 +1,64 @@
+"""The gRPC calls that a mirror needs from both a raftmq source and its destination."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from raftmq.client._net.router import Reply, Request, Select
+from raftmq.client.client import Client
+from raftmq.client.retry import may_retry_read, may_retry_write
+from raftmq.mirror.calls import TIMEOUT_MS
+from raftmq.mirror.source import Bounds, Commit, Partition
+from raftmq.v1 import broker_pb2, groups_pb2
+
+
+class Connection:
+    """Sends API messages through a connected client, which finds the nodes and retries.
+
+    A mirror needs whole batches, gaps and topic ids, all of which the client's own methods hide.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self._router = client._router
+
+    async def read(self, select: Select[Request, Reply], request: Request) -> Reply:
+        """Send a request that is safe to repeat to any node."""
+        return await self._router.to_any(select, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
+
+    async def write(self, select: Select[Request, Reply], request: Request) -> Reply:
+        """Send a request to any node, and retry it only if it certainly was not applied."""
+        return await self._router.to_any(select, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
+
+    async def to_leader(
+        self, topic: str, partition: int, select: Select[Request, Reply], request: Request, wait_ms: int = 0
+    ) -> Reply:
+        """Send a request that is safe to repeat to a partition's leader, which may hold it for `wait_ms`."""
+
+        async def attempt() -> Reply:
+            return await self._router.to_partition(topic, partition, select, request, timeout_ms=TIMEOUT_MS + wait_ms)
+
+        if not self._router.metadata.image.has_partition(topic, partition):
+            await self._router.refresh_quietly(TIMEOUT_MS)
+        return await self._router.policy.call(attempt, may_retry_read, timeout_ms=TIMEOUT_MS + wait_ms)
+
+    async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
+        request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)
+        listed = await self.read(lambda node: node.broker.ListOffsets, request)
+        return {one.partition: Bounds(one.log_start_offset, one.last_stable_offset) for one in listed.partitions}
+
+    async def fetch(
+        self, topic: str, topic_id: int, partition: int, offset: int, max_bytes: int, wait_ms: int = 0
+    ) -> broker_pb2.FetchResponse:
+        """Fetch committed records, as the batches in which they are stored."""
+        request = broker_pb2.FetchRequest(
+            topic=topic, topic_id=topic_id, partition=partition, offset=offset, max_bytes=max_bytes, kafka_batches=True
+        )
+        request.max_wait.FromMilliseconds(wait_ms)
+        return await self.to_leader(topic, partition, lambda node: node.broker.Fetch, request, wait_ms)
+
+    async def committed(self, group: str) -> dict[Partition, Commit]:
+        """Return the committed offsets of a consumer group, without those of open transactions."""
+        request = groups_pb2.FetchOffsetsRequest(group=group, despite_transactions=True)
+        fetched = await self.read(lambda node: node.groups.FetchOffsets, request)
+        return {(one.topic, one.partition): Commit(one.offset, one.metadata) for one in fetched.offsets}

@@ -1,0 +1,101 @@
+"""The calls of a mirror to the cluster that holds the mirrored topics."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftmq.common.health.types import TopicDescription
+from raftmq.core.records.batch import FLAG_CONTROL, open_records
+from raftmq.core.records.mirrored import record_offsets
+from raftmq.errors import OffsetOutOfRange
+from raftmq.mirror.batches import BATCH_BYTES, Append
+from raftmq.mirror.connection import Connection
+from raftmq.mirror.source import Bounds, SourceTopic
+from raftmq.settings import TOPIC_SETTINGS
+from raftmq.v1 import admin_pb2, mirrors_pb2, types_pb2
+
+
+class LastRecord(NamedTuple):
+    offset: int
+    record: types_pb2.Record
+
+
+class Destination(Connection):
+    """Creates, fills and promotes mirrored topics. Writes name the topic's id, so none reaches a recreated topic."""
+
+    async def create(self, source: SourceTopic, replication_factor: int) -> None:
+        request = admin_pb2.CreateTopicRequest(
+            name=source.name,
+            partitions=source.partitions,
+            replication_factor=replication_factor,
+            mirror_source=source.identity,
+        )
+        TOPIC_SETTINGS.write(source.settings, request)
+        await self.write(lambda node: node.admin.CreateTopic, request)
+
+    async def alter(self, topic: TopicDescription, source: SourceTopic) -> None:
+        """Give `topic` the settings and partitions of `source`. Raises UnexpectedVersion if it has changed since it was
+        described, for example by a promotion."""
+        changes = {name: value for name, value in source.settings.items() if getattr(topic, name) != value}
+        request = admin_pb2.AlterTopicRequest(name=topic.name, expected_version=topic.version)
+        TOPIC_SETTINGS.write(changes, request)
+        if source.partitions > len(topic.partitions):
+            request.partitions = source.partitions
+        if changes or request.partitions:
+            await self.write(lambda node: node.admin.AlterTopic, request)
+
+    async def last_record(self, topic: TopicDescription, partition: int, bounds: Bounds) -> LastRecord | None:
+        """Return the last record within `bounds`, if any. The search goes back in growing steps to get past gaps."""
+        end, step = bounds.end, 1
+        with suppress(OffsetOutOfRange):  # retention has just removed the rest
+            while end > bounds.start:
+                first = max(bounds.start, end - step)
+                if found := await self._last_between(topic, partition, first, end):
+                    return found
+                end, step = first, step * 16
+        return None
+
+    async def _last_between(self, topic: TopicDescription, partition: int, first: int, end: int) -> LastRecord | None:
+        last = None
+        while first < end:
+            fetched = await self.fetch(topic.name, topic.topic_id, partition, first, BATCH_BYTES)
+            for stored in reversed(fetched.batches):
+                if not stored.header.flags & FLAG_CONTROL and stored.base_offset < end:
+                    records = open_records(stored.header, stored.records)
+                    last = LastRecord(record_offsets(stored.header, records, stored.base_offset)[-1], records[-1])
+                    break
+            first = fetched.next_offset
+        return last
+
+    async def append(self, topic: TopicDescription, partition: int, append: Append, source_end: int) -> None:
+        """Append records or a gap. Raises UnexpectedOffset if the partition does not end where `append` begins, which
+        includes a retry of an append that has succeeded."""
+        request = mirrors_pb2.AppendMirroredRequest(
+            topic=topic.name,
+            topic_id=topic.topic_id,
+            partition=partition,
+            base_offset=append.base_offset,
+            end_offset=append.end_offset,
+            batch=append.batch,
+            source_end_offset=source_end,
+        )
+        await self.to_leader(topic.name, partition, lambda node: node.mirrors.AppendMirrored, request)
+
+    async def report(self, topic: TopicDescription, partition: int, source_end: int, queues: Mapping[str, int]) -> None:
+        request = mirrors_pb2.ReportSourceRequest(
+            topic=topic.name,
+            topic_id=topic.topic_id,
+            partition=partition,
+            source_end_offset=source_end,
+            queue_positions=[mirrors_pb2.QueuePosition(group=group, offset=at) for group, at in queues.items()],
+        )
+        await self.to_leader(topic.name, partition, lambda node: node.mirrors.ReportSource, request)
+
+    async def describe(self, topic: str) -> mirrors_pb2.DescribeMirrorResponse:
+        return await self.read(lambda node: node.mirrors.DescribeMirror, mirrors_pb2.DescribeMirrorRequest(topic=topic))
+
+    async def promote(self, topic: str, topic_id: int = 0) -> None:
+        request = mirrors_pb2.PromoteTopicRequest(topic=topic, topic_id=topic_id)
+        await self.read(lambda node: node.mirrors.PromoteTopic, request)

@@ -1,0 +1,212 @@
+"""Reads the records of many Kafka partitions through one consumer, in bounded memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+
+from raftmq.core.records.protobuf_wire import encode_with_headers, varint
+from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, Unavailable, UnknownTopic
+from raftmq.mirror.source import MirrorError, Partition, Slice, SourceTopic
+from raftmq.v1 import types_pb2
+
+BUFFER_BYTES = 16 * 1024 * 1024
+"""Polling pauses while this much has been read and not yet appended."""
+RECORD_BYTES = 100
+"""The memory that a buffered record takes beside its content."""
+POLL_RECORDS = 10_000
+POLL_S = 0.1
+DEFAULTS = {"queued.max.messages.kbytes": 16 * 1024, "fetch.max.bytes": 16 * 1024 * 1024, "fetch.queue.backoff.ms": 10}
+REQUIRED = {
+    "isolation.level": "read_committed",
+    "enable.auto.commit": False,
+    "enable.auto.offset.store": False,
+    "enable.partition.eof": True,  # tells where the log ends, after any transaction markers and aborted records
+    "auto.offset.reset": "error",
+    "check.crcs": True,
+}
+_DENIED = (
+    KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    KafkaError.GROUP_AUTHORIZATION_FAILED,
+    KafkaError.CLUSTER_AUTHORIZATION_FAILED,
+)
+
+
+def translate(error: KafkaError) -> RaftmqError:
+    """Convert an error of the Kafka client. Everything but a refusal of access is worth retrying."""
+    text = f"Kafka: {error.str()}"
+    if error.code() in _DENIED:
+        return PermissionDenied(text)
+    is_login = error.code() in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED)
+    return Unauthenticated(text) if is_login else Unavailable(text)
+
+
+@dataclass(eq=False, slots=True)
+class _Stream:
+    """One reading of a partition. A partition that is read again gets a new stream, and none of the old records."""
+
+    topic: SourceTopic
+    offset: int
+    buffered: Slice | None = None
+    size: int = 0
+    """The memory that this stream takes of the buffer, including the slice that is being appended."""
+    error: Exception | None = None
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class KafkaReader:
+    """Polls one consumer in a thread, and hands each partition's records to its reader.
+
+    The consumer is assigned its partitions, so it joins no group and commits nothing. `identities` returns the current
+    ``SourceTopic.identity`` of topics.
+    """
+
+    def __init__(
+        self, config: Mapping[str, Any], identities: Callable[[Collection[str]], Awaitable[Mapping[str, str]]]
+    ) -> None:
+        self._consumer = Consumer({"group.id": "raftmq-mirror", **DEFAULTS, **config, **REQUIRED})
+        self._identities = identities
+        self._thread = ThreadPoolExecutor(1, "kafka-reader")
+        self._streams: dict[Partition, _Stream] = {}
+        self._assigned: dict[Partition, _Stream] = {}
+        """The streams that the consumer reads. Only the thread uses this."""
+        self._drained = asyncio.Event()
+        self._polling: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        if self._polling is not None:
+            self._polling.cancel()
+            await asyncio.wait([self._polling])
+        await asyncio.wrap_future(self._thread.submit(self._consumer.close))
+        self._thread.shutdown()
+
+    async def expect_same_topic(self, topic: SourceTopic) -> None:
+        """Raise UnknownTopic if `topic` has been deleted or recreated."""
+        if error := _replaced(topic, await self._identities([topic.name])):
+            raise error
+
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+        """Yield the partition from `offset` on. Each slice has all that has arrived since the previous one."""
+        key = topic.name, partition
+        stream = self._streams[key] = _Stream(topic, offset)
+        if self._polling is None:
+            self._polling = asyncio.create_task(self._run(), name="kafka-reader")
+        try:
+            while True:
+                await stream.changed.wait()
+                stream.changed.clear()
+                found, size, stream.buffered = stream.buffered, stream.size, None
+                if found is not None:
+                    yield found
+                    stream.size -= size
+                    self._drained.set()
+                if stream.error is not None:
+                    raise stream.error
+        finally:
+            if self._streams.get(key) is stream:
+                del self._streams[key]
+            self._drained.set()
+
+    async def _run(self) -> None:
+        while True:
+            while sum(stream.size for stream in self._streams.values()) >= BUFFER_BYTES:
+                self._drained.clear()
+                await self._drained.wait()
+            streams = {key: stream for key, stream in self._streams.items() if stream.error is None}
+            try:
+                await self._deliver(await asyncio.wrap_future(self._thread.submit(self._poll, streams)))
+            except Exception as error:  # noqa: BLE001  the readers raise it, and start over if it is transient
+                for stream in streams.values():
+                    stream.error = translate(error.args[0]) if isinstance(error, KafkaException) else error
+                    stream.changed.set()
+                await asyncio.sleep(POLL_S)
+
+    async def _deliver(self, polled: Mapping[_Stream, tuple[Slice, Exception | None]]) -> None:
+        """Hand over what was polled. The consumer follows a topic's name, so the id is checked after each poll."""
+        identities = await self._identities({stream.topic.name for stream in polled}) if polled else {}
+        for stream, (found, error) in polled.items():
+            stream.error = _replaced(stream.topic, identities)
+            if stream.error is None:
+                stream.error = error
+                stream.size += sum(map(len, found.records)) + RECORD_BYTES * len(found.records)
+                if stream.buffered is None:
+                    stream.buffered = found
+                else:
+                    stream.buffered.extend(found)
+            stream.changed.set()
+
+    def _poll(self, streams: dict[Partition, _Stream]) -> dict[_Stream, tuple[Slice, Exception | None]]:
+        """Assign `streams` to the consumer, and return what it has fetched for each. This runs in the thread."""
+        if ended := [key for key, stream in self._assigned.items() if streams.get(key) is not stream]:
+            self._consumer.incremental_unassign([TopicPartition(*key) for key in ended])
+            self._assigned = {key: stream for key, stream in self._assigned.items() if streams.get(key) is stream}
+        if new := [TopicPartition(*key, one.offset) for key, one in streams.items() if key not in self._assigned]:
+            self._consumer.incremental_assign(new)
+        self._assigned = streams
+        first = self._consumer.poll(POLL_S)
+        if first is None:
+            return {}
+        by_partition: dict[Any, list[Any]] = {}
+        # Without a timeout, this takes only what has been prefetched, which the configuration limits in bytes.
+        for message in (first, *self._consumer.consume(POLL_RECORDS, 0)):
+            by_partition.setdefault((message.topic(), message.partition()), []).append(message)
+        return {streams[key]: _slice(key, messages) for key, messages in by_partition.items() if key in streams}
+
+
+def _replaced(topic: SourceTopic, identities: Mapping[str, str]) -> UnknownTopic | None:
+    if identities.get(topic.name) == topic.identity:
+        return None
+    return UnknownTopic(f"topic {topic.name} was deleted in the source")
+
+
+def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception | None]:
+    """Encode the messages of one partition up to the first error, and return that error too."""
+    found = Slice(0)
+    add_offset, add_record = found.offsets.append, found.records.append
+    failure: Exception | None = None
+    for message in messages:
+        if (error := message.error()) is not None:
+            if error.code() == KafkaError._PARTITION_EOF:
+                found.end = message.offset()
+                continue
+            failure = translate(error)
+            break
+        try:
+            headers = message.headers()
+            rest = b"".join([_header(name, value) for name, value in headers]) if headers else b""
+        except (UnicodeError, SystemError):  # confluent-kafka raises either for such a name
+            where = f"offset {message.offset()} of {partition[0]}/{partition[1]}"
+            failure = MirrorError(f"a header name must be valid UTF-8, but the record at {where} has one that is not")
+            break
+        timestamp_ms = message.timestamp()[1]
+        if timestamp_ms <= 0:
+            rest += types_pb2.Record(kafka_timestamp_ms=max(timestamp_ms, -1)).SerializeToString()
+            timestamp_ms = 0
+        add_offset(message.offset())
+        add_record(encode_with_headers(message.key(), message.value(), rest, timestamp_ms))
+    if found.offsets:
+        found.end = max(found.end, found.offsets[-1] + 1)
+    return found, failure
+
+
+_NO_VALUE = types_pb2.Header(no_value=True).SerializeToString()
+
+
+def _header(name: str, value: bytes | None) -> bytes:
+    """Encode an element of ``Record.headers``. Protobuf's own encoder takes several times as long."""
+    if value:
+        body = _header_name(name) + b"\x12" + varint(len(value)) + value
+    else:
+        body = _header_name(name) + (_NO_VALUE if value is None else b"")
+    return b"\x1a" + varint(len(body)) + body
+
+
+@lru_cache(1_000)
+def _header_name(name: str) -> bytes:
+    return types_pb2.Header(name=name).SerializeToString()

@@ -1,0 +1,174 @@
+"""Reads a Kafka cluster as the source of a mirror, through confluent-kafka."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from typing import Any
+
+import confluent_kafka
+from confluent_kafka import ConsumerGroupState, IsolationLevel, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import admin as _admin
+from confluent_kafka.admin import AdminClient
+
+from raftmq.common.schema import Value
+from raftmq.errors import InvalidArgument
+from raftmq.mirror.calls import TIMEOUT_MS, for_each
+from raftmq.mirror.kafka_reader import KafkaReader, translate
+from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic, Warn
+from raftmq.protocols.kafka import topic_configs
+from raftmq.protocols.kafka.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE
+
+kafka_admin: Any = _admin  # its type annotations are incomplete
+TIMEOUT_S = TIMEOUT_MS / 1000
+DEFAULTS = {"client.id": "raftmq-mirror", "enable.metrics.push": False, "log_level": 0}
+REQUIRED = {"allow.auto.create.topics": False}
+_NOT_COPIED = (
+    topic_configs.MIN_IN_SYNC,
+    "follower.replication.throttled.replicas",
+    "leader.replication.throttled.replicas",
+)
+"""These describe the source's brokers."""
+
+
+@asynccontextmanager
+async def connect_kafka(addresses: str, config: Mapping[str, str], warn: Warn) -> AsyncIterator[KafkaSource]:
+    """Connect to a Kafka cluster. `config` has librdkafka properties, such as those for SASL and TLS.
+
+    Raises MirrorError if a property is invalid, or if no broker accepts the connection.
+    """
+    common: dict[str, Any] = {**DEFAULTS, **config, **REQUIRED, "bootstrap.servers": addresses}
+    failures: list[str] = []
+
+    def note(error: KafkaError) -> None:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            failures[:] = [error.str()]
+
+    try:
+        admin = kafka_admin.AdminClient({**common, "error_cb": note})
+    except KafkaException as error:
+        raise MirrorError(f"the Kafka client configuration is invalid: {error.args[0].str()}") from None
+    try:
+        await asyncio.to_thread(admin.list_topics, timeout=TIMEOUT_S)
+    except KafkaException as error:
+        admin.poll(0)
+        raise MirrorError(
+            f"cannot connect to Kafka at {addresses}: {failures[0] if failures else error.args[0].str()}",
+            "--kafka-config sets the properties for SASL and TLS",
+        ) from None
+    source = KafkaSource(admin, common, warn)
+    try:
+        yield source
+    finally:
+        await source.close()
+
+
+class KafkaSource:
+    """Implements ``Source`` with Kafka's admin API and one consumer."""
+
+    def __init__(self, admin: AdminClient, config: Mapping[str, Any], warn: Warn) -> None:
+        self._admin = admin
+        self._warn = warn
+        self._cluster_id = ""
+        self._reader = KafkaReader(config, self._identities)
+
+    async def close(self) -> None:
+        await self._reader.close()
+
+    async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
+        self._admin.poll(0)  # discards connection errors, which would pile up
+        try:
+            metadata = await asyncio.to_thread(self._admin.list_topics, timeout=TIMEOUT_S)
+        except KafkaException as error:
+            raise translate(error.args[0]) from None
+        self._cluster_id = metadata.cluster_id or ""
+        names = sorted(filter(is_selected, metadata.topics))
+        if not names:
+            return []
+        identities = await self._identities(names)
+        resources = [kafka_admin.ConfigResource("topic", name) for name in names]
+        configs = await _results(self._admin.describe_configs(resources, request_timeout=TIMEOUT_S))
+        return [
+            SourceTopic(
+                name, identities[name], len(metadata.topics[name].partitions), self._settings(name, configs[key])
+            )
+            for name, key in zip(names, resources, strict=True)
+            if name in identities
+        ]
+
+    async def _identities(self, names: Collection[str]) -> dict[str, str]:
+        """Return ``SourceTopic.identity`` for those of `names` that exist. Before Kafka 2.8, all topic ids are zero."""
+        futures = self._admin.describe_topics(confluent_kafka.TopicCollection(list(names)), request_timeout=TIMEOUT_S)
+        described = await _results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
+        return {name: f"Kafka cluster {self._cluster_id}, topic id {one.topic_id}" for name, one in described.items()}
+
+    def _settings(self, topic: str, entries: Mapping[str, Any]) -> dict[str, Value]:
+        """Translate a topic's configs. Those that take effect in raftmq are copied even if they are broker defaults."""
+        configs: dict[str, str] = {}
+        for name, entry in entries.items():
+            is_own = kafka_admin.ConfigSource(entry.source) is kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG
+            if name in _NOT_COPIED or entry.value is None:
+                continue
+            if (name, entry.value) == (TIMESTAMP_TYPE, LOG_APPEND_TIME):
+                self._warn(f"topic {topic} is mirrored without {LOG_APPEND_TIME}, so that it keeps its timestamps")
+            elif name in topic_configs.NAMES or (is_own and name in STORED):
+                try:
+                    topic_configs.read([(name, entry.value)], replicas=1)
+                    configs[name] = entry.value
+                except InvalidArgument as error:
+                    self._warn(f"a config of topic {topic} is not copied: {error.message}")
+            elif is_own:
+                self._warn(f"the config {name} of topic {topic} is not copied, because raftmq does not have it")
+        return {"kafka_settings": "", **topic_configs.read(configs.items(), replicas=1)}
+
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
+        async def offsets(spec: Any) -> dict[int, int]:
+            wanted = {TopicPartition(topic.name, number): spec for number in partitions}
+            futures = self._admin.list_offsets(
+                wanted, isolation_level=IsolationLevel.READ_COMMITTED, request_timeout=TIMEOUT_S
+            )
+            return {key.partition: found.offset for key, found in (await _results(futures)).items()}
+
+        starts, ends = await offsets(kafka_admin.OffsetSpec.earliest()), await offsets(kafka_admin.OffsetSpec.latest())
+        await self._reader.expect_same_topic(topic)
+        return {number: Bounds(starts[number], max(starts[number], ends[number])) for number in partitions}
+
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+        return self._reader.read(topic, partition, offset)
+
+    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+        return Slice(end)
+
+    async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
+        async def describe(group: Any) -> SourceGroup:
+            request = [confluent_kafka.ConsumerGroupTopicPartitions(group.group_id)]
+            futures = self._admin.list_consumer_group_offsets(request, request_timeout=TIMEOUT_S)
+            commits = {
+                (one.topic, one.partition): Commit(one.offset, one.metadata or "")
+                for found in (await _results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)).values()
+                for one in found.topic_partitions
+                if one.topic in topics and one.error is None and one.offset >= 0
+            }
+            return SourceGroup(group.group_id, group.state is ConsumerGroupState.STABLE, commits)
+
+        listed = (await _results({"": self._admin.list_consumer_groups(request_timeout=TIMEOUT_S)}))[""]
+        for error in listed.errors:
+            self._warn(f"a Kafka broker does not list its consumer groups: {error.str()}")
+        return await for_each(listed.valid, describe)
+
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+        return {}
+
+
+async def _results(futures: Mapping[Any, Future[Any]], missing: int | None = None) -> dict[Any, Any]:
+    """Wait for the futures of an admin request. Those that fail with the error code `missing` are left out."""
+    results = {}
+    for key, future in futures.items():
+        try:
+            results[key] = await asyncio.wrap_future(future)
+        except KafkaException as error:
+            if error.args[0].code() != missing:
+                raise translate(error.args[0]) from None
+    return results

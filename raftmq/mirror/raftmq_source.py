@@ -1,0 +1,175 @@
+"""Reads a raftmq cluster as the source of a mirror."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from itertools import product
+
+from raftmq.client.client import Client
+from raftmq.common.health.types import TopicDescription
+from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_set
+from raftmq.core.records.entry import crc32c
+from raftmq.core.records.mirrored import record_offsets
+from raftmq.core.records.protobuf_wire import varint
+from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, UnknownGroup, UnknownQueueGroup
+from raftmq.mirror.batches import BATCH_BYTES
+from raftmq.mirror.calls import TIMEOUT_MS, for_each
+from raftmq.mirror.connection import Connection
+from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings
+from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2, types_pb2
+
+FETCH_BYTES_TOTAL = 64 * 1024 * 1024
+"""The fetches of all partitions share this many bytes, within the limits of `FETCH_BYTES`."""
+FETCH_BYTES = (16 * 1024, 2 * 1024 * 1024)
+POLL_MS = 5_000
+PEEK_MESSAGES = 1_000
+NOT_COPIED = ("min_in_sync_replicas", "unused_ms")
+"""The first depends on the cluster's size. The second would delete a standby topic, because nobody reads it."""
+APPEND_TIME = "message.timestamp.type=LogAppendTime"
+_UNACKNOWLEDGED = (
+    queue_pb2.MESSAGE_STATE_DELAYED,
+    queue_pb2.MESSAGE_STATE_READY,
+    queue_pb2.MESSAGE_STATE_LEASED,
+    queue_pb2.MESSAGE_STATE_PARKED,
+)
+
+
+class RaftmqSource:
+    """Implements ``Source`` with a connected client."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._connection = Connection(client)
+        self._partition_count = 1
+
+    async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
+        topics = [topic for topic in await self._client.admin.list_topics() if is_selected(topic.name)]
+        self._partition_count = max(1, sum(len(topic.partitions) for topic in topics))
+        queue_groups: dict[str, dict[str, QueueSettings]] = {}
+        for group in await self._client.queues.list_groups():
+            queue_groups.setdefault(group.topic, {})[group.group] = group.settings
+        return [self._describe(topic, queue_groups.get(topic.name, {})) for topic in topics]
+
+    def _describe(self, topic: TopicDescription, queue_groups: Mapping[str, QueueSettings]) -> SourceTopic:
+        settings = {one.name: getattr(topic, one.name) for one in TOPIC_SETTINGS if one.name not in NOT_COPIED}
+        configs = topic.kafka_settings.split()
+        settings["kafka_settings"] = " ".join(config for config in configs if config != APPEND_TIME)
+        identity = f"raftmq cluster {self._client.cluster_id}, topic id {topic.topic_id}"
+        return SourceTopic(
+            topic.name, identity, len(topic.partitions), settings, queue_groups, topic.topic_id, APPEND_TIME in configs
+        )
+
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
+        return await self._connection.bounds(topic.name, topic.topic_id, partitions)
+
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+        """Yield slices until the partition has a new leader, since a forced recovery may have truncated its log."""
+        epoch = None
+        while True:
+            least, most = FETCH_BYTES
+            max_bytes = min(max(FETCH_BYTES_TOTAL // self._partition_count, least), most)
+            try:
+                fetched = await self._connection.fetch(
+                    topic.name, topic.topic_id, partition, offset, max_bytes, POLL_MS
+                )
+            except OffsetOutOfRange:
+                return
+            if epoch not in (None, fetched.header.leader_epoch):
+                return
+            epoch = fetched.header.leader_epoch
+            for found in _slices(topic, partition, fetched, offset):
+                yield found
+            offset = fetched.next_offset
+
+    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+        """Return the scheduled, in-flight and parked messages that queue groups keep outside the log.
+
+        Each state is listed separately, so a message that changes its state meanwhile can be missed. A second pass
+        makes that unlikely.
+        """
+        found: dict[int, bytes] = {}
+        for _, group, state in product(range(2), topic.queue_groups, _UNACKNOWLEDGED):
+            request = queue_pb2.PeekRequest(
+                topic=topic.name, group=group, partition=partition, state=state, offset=first, max_messages=1
+            )
+            while request.offset < end:
+                peeked = await self._connection.read(lambda node: node.queue.Peek, request)
+                for message in peeked.messages:
+                    if message.offset < end and message.HasField("record"):
+                        found[message.offset] = _encode(topic, message.record, message.append_time_ms)
+                request.offset = peeked.messages[-1].offset + 1 if peeked.messages else end
+                request.max_messages = PEEK_MESSAGES
+        offsets = sorted(found)
+        records = [found[offset] for offset in offsets]
+        priorities = (record.priority for record in types_pb2.RecordSet.FromString(b"".join(records)).records)
+        return Slice(end, offsets, records, min(max(priorities, default=0), PRIORITY_MAX))
+
+    async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
+        async def describe(group: groups_pb2.GroupListing) -> SourceGroup:
+            commits: dict[tuple[str, int], Commit] = {}
+            with suppress(UnknownGroup):
+                commits = await self._connection.committed(group.group)
+            mirrored = {key: commit for key, commit in commits.items() if key[0] in topics}
+            return SourceGroup(group.group, group.members > 0, mirrored)
+
+        request = groups_pb2.ListConsumerGroupsRequest()
+        listed = await self._connection.read(lambda node: node.groups.ListConsumerGroups, request)
+        return await for_each(listed.groups, describe)
+
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+        positions: dict[int, dict[str, int]] = {}
+        for group in topic.queue_groups:
+            with suppress(UnknownQueueGroup):
+                _, counts = await self._client.queues.describe_group(topic.name, group, timeout_ms=TIMEOUT_MS)
+                for counted in counts:
+                    positions.setdefault(counted.partition, {})[group] = counted.lowest_unfinished
+        if positions:
+            # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
+            await self.bounds(topic, [0])
+        if any(len(positions.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
+            raise NotReady(f"the positions of the queue groups of topic {topic.name} are incomplete")
+        return positions
+
+
+def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
+    """Decode a response from `offset` on, a part at a time, since compressed batches may grow a lot."""
+    found, size = Slice(offset), 0
+    for stored in fetched.batches:
+        if stored.header.flags & FLAG_CONTROL:
+            continue
+        if size >= BATCH_BYTES:
+            yield found
+            found, size = Slice(found.end), 0
+        try:
+            if crc32c(stored.records) != stored.header.crc32c:
+                raise CorruptBatch("its checksum does not match")
+            stored.header.keeps_nulls = True
+            record_set, raw = open_record_set(stored.header, stored.records)
+        except CorruptBatch as error:
+            raise MirrorError(
+                f"the batch at offset {stored.base_offset} of {topic.name}/{partition} cannot be read in the source: "
+                f"{error.message}",
+                "delete it in the source with 'raftmq topic delete-records', and continue with --skip-deleted",
+            ) from None
+        records = record_set.records[:]
+        for at, record in zip(record_offsets(stored.header, records, stored.base_offset), records, strict=True):
+            if at >= offset:
+                found.offsets.append(at)
+                found.records.append(_encode(topic, record, stored.append_time_ms))
+                found.end = at + 1
+        found.priority, size = max(found.priority, stored.header.priority), size + len(raw)
+    found.end = max(found.end, fetched.next_offset)
+    yield found
+
+
+def _encode(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:
+    """Encode a record for a slice. Where Kafka clients see its append time, it takes that time along."""
+    record.ClearField("offset_delta")
+    if topic.uses_append_time:
+        record.timestamp_ms = append_time_ms
+    elif not record.timestamp_ms and not record.source_append_time_ms:
+        record.source_append_time_ms = append_time_ms
+    encoded = record.SerializeToString()
+    return b"\x0a" + varint(len(encoded)) + encoded

@@ -1,0 +1,114 @@
+"""The interface through which a mirror reads its source cluster."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from raftmq.common.schema import Value
+from raftmq.settings import QueueSettings
+
+Partition = tuple[str, int]
+"""A topic name and a partition number."""
+Warn = Callable[[str], None]
+"""Tells the operator about a problem that does not stop the mirror."""
+
+
+class MirrorError(Exception):
+    """The mirror cannot continue until an operator acts. `hint` says how."""
+
+    def __init__(self, message: str, hint: str = "") -> None:
+        super().__init__(message)
+        self.hint = hint
+
+
+class SourceChanged(MirrorError):
+    """A source topic was truncated or recreated, so it no longer continues what has been copied."""
+
+    def __init__(self, topic: str, message: str) -> None:
+        super().__init__(
+            message,
+            f"keep the copy with 'raftmq mirror promote {topic} --force', or delete it with 'raftmq topic delete "
+            f"{topic}' to copy the topic again; --exclude {topic} continues with the other topics",
+        )
+
+
+@dataclass(frozen=True)
+class SourceTopic:
+    name: str
+    identity: str
+    """Names the source cluster and the topic's id there, so it changes when either is recreated."""
+    partitions: int
+    settings: Mapping[str, Value]
+    """The settings that the mirrored topic should have, by their raftmq names."""
+    queue_groups: Mapping[str, QueueSettings] = field(default_factory=dict)
+    topic_id: int = 0
+    """The id in a raftmq source."""
+    uses_append_time: bool = False
+    """Whether the topic has Kafka's LogAppendTime. The mirrored topic does not, so that it keeps the source's times."""
+
+    @property
+    def is_compacted(self) -> bool:
+        return self.settings.get("cleanup_policy", "delete") != "delete"
+
+    @property
+    def deletes_acknowledged(self) -> bool:
+        """Whether the source deletes messages as soon as they are acknowledged, perhaps before a mirror reads them."""
+        return any(group.retention != "log" for group in self.queue_groups.values())
+
+
+class Bounds(NamedTuple):
+    start: int
+    end: int
+    """The last stable offset: the end of the records that are not in an open transaction."""
+
+
+@dataclass(slots=True)
+class Slice:
+    """The committed records of a partition from where the previous slice ended up to `end`. Other offsets are gaps."""
+
+    end: int
+    offsets: list[int] = field(default_factory=list)
+    records: list[bytes] = field(default_factory=list)
+    """Each record as a serialised ``RecordSet`` of one, so that concatenating them gives a batch."""
+    priority: int = 0
+    """No record has a higher priority."""
+
+    def extend(self, following: Slice) -> None:
+        self.end = max(self.end, following.end)
+        self.offsets += following.offsets
+        self.records += following.records
+        self.priority = max(self.priority, following.priority)
+
+
+class Commit(NamedTuple):
+    offset: int
+    metadata: str
+
+
+class SourceGroup(NamedTuple):
+    """A consumer group of the source, and its committed offsets in the mirrored topics."""
+
+    name: str
+    has_members: bool
+    commits: Mapping[Partition, Commit]
+
+
+class Source(Protocol):
+    """A cluster to copy from. Methods raise a retriable RaftmqError while it is unreachable."""
+
+    async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]: ...
+
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]: ...
+
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+        """Yield the partition from `offset` on. The generator ends whenever the log may have been truncated."""
+
+    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+        """Return the unacknowledged queue messages in [`first`, `end`), a range that was deleted from the log."""
+
+    async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]: ...
+
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+        """Return the offset of each queue group's first unacknowledged message, by partition and group."""

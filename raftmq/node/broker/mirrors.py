@@ -1,0 +1,227 @@
+"""The Mirrors service, through which ``raftmq mirror`` fills mirrored topics and promotes them.
+
+Partition leaders handle everything except PromoteTopic, which the controller leader handles. ``core.partition.mirror``
+has the rules that make copying and promotion safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+from raftmq.common import grpc_status
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId, Tick
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.mirrors import promote_topic
+from raftmq.core.partition import commands
+from raftmq.core.partition.queues.commands import Seek
+from raftmq.core.records.mirrored import check_mirrored
+from raftmq.errors import MirrorFenced, NoLeader, PreconditionFailed, RaftmqError
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, complete
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.leader.append import Acks, AppendRequest, TopicLimits
+from raftmq.node.replica.leader.mirror import MirrorLeader
+from raftmq.node.replica.local_partitions import Propose
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.reading import complete_future, led, until_serving
+from raftmq.settings import TOPIC_SETTINGS
+from raftmq.v1 import mirrors_pb2
+
+FENCE_MIRROR = "/raftmq.v1.Mirrors/FenceMirror"
+LIMIT_MS = 30_000
+BATCH_BYTES_MAX = TOPIC_SETTINGS["max_batch_bytes"].high
+"""The topic's own limit does not apply, because the source may have lowered it after accepting a record."""
+
+
+class MirrorService:
+    def __init__(
+        self, view: MetadataView, dispatcher: CallDispatcher, queue_groups: QueueGroupMethods, clock: Clock
+    ) -> None:
+        self._view = view
+        self._dispatcher = dispatcher
+        self._queue_groups = queue_groups
+        self._clock = clock
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Mirrors.AppendMirrored": MethodHandler(self.append, reads=False, target=self._partition_target),
+            "Mirrors.ReportSource": MethodHandler(self.report, reads=False, target=self._partition_target),
+            "Mirrors.DescribeMirror": MethodHandler(self.describe, reads=True, target=self._describe_target),
+            "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
+            "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
+        }
+
+    def _partition_target(self, request: Any) -> Target:
+        return Target(self._partition(request)[1], LIMIT_MS)
+
+    def _partition(self, request: Any) -> tuple[TopicRecord, GroupId]:
+        """Return the mirrored topic and the Raft group of the partition that `request` names."""
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        expect_set(request, "partition")
+        group = self._view.partition(topic, request.partition).group
+        if not topic.mirror_source:
+            raise MirrorFenced(f"topic {topic.name} is not mirrored: it may have been promoted", field="topic")
+        return topic, group
+
+    def _leader(self, group: GroupId) -> MirrorLeader:
+        """Return the mirror state of a partition whose leader is this node and is serving."""
+        replica = led(self._view.local_partitions.replicas, group)
+        if replica.leadership is None or not replica.can_serve():
+            raise NoLeader("this node has only just been elected: try again")
+        return replica.leadership.mirror
+
+    async def _until_serving(self, group: GroupId, context: CallContext) -> None:
+        deadline = Tick(self._clock.tick() + context.within(LIMIT_MS))
+        await until_serving(self._view.local_partitions.replicas, self._clock, group, deadline)
+
+    # -- copying -----------------------------------------------------------------------------------------------------
+
+    async def append(
+        self, request: mirrors_pb2.AppendMirroredRequest, context: CallContext
+    ) -> mirrors_pb2.AppendMirroredResponse:
+        topic, group = self._partition(request)
+        for field in ("end_offset", "source_end_offset"):
+            expect_at_most(OFFSET_MAX, getattr(request, field), field)
+        batch = check_mirrored(
+            request.batch if request.HasField("batch") else None,
+            request.end_offset - request.base_offset,
+            request.source_end_offset,
+            BATCH_BYTES_MAX,
+        )
+
+        async def if_admitted(propose: Propose) -> None:
+            leader = self._leader(group)  # no await from here on, so that nothing is proposed in between
+            leader.admit()
+            propose()
+            leader.batch_proposed()
+
+        limits = TopicLimits(topic.settings.min_in_sync_replicas, BATCH_BYTES_MAX)
+        append = AppendRequest(batch, Acks.ALL, limits, Offset(request.base_offset))
+        ack = await self._view.local_partitions.append(group, append, context.within(LIMIT_MS), if_admitted)
+        return mirrors_pb2.AppendMirroredResponse(header=self._view.header(group, ack.term))
+
+    async def report(
+        self, request: mirrors_pb2.ReportSourceRequest, context: CallContext
+    ) -> mirrors_pb2.ReportSourceResponse:
+        """Move queue groups to their positions in the source, and record the source's end.
+
+        A seek is submitted in the same step that checks the fence. It therefore precedes everything that workers do
+        after a promotion.
+        """
+        topic, group = self._partition(request)
+        expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
+        await self._until_serving(group, context)
+        for position in request.queue_positions:
+            record = self._queue_groups.group(topic.name, position.group)
+            queue = await self._view.queues.group(group, record)
+            self._leader(group).admit()
+            machine, state = queue.leader.machine, queue.state
+            offset = Offset(max(machine.whole_from, min(position.offset, machine.next_offset)))
+            if state is None or state.start != offset:
+                await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
+        leader = self._leader(group)
+        leader.admit()
+        leader.report(Offset(request.source_end_offset), self._clock.tick())
+        return mirrors_pb2.ReportSourceResponse(header=self._view.header(group))
+
+    # -- describing --------------------------------------------------------------------------------------------------
+
+    def _describe_target(self, request: mirrors_pb2.DescribeMirrorRequest) -> Responders:
+        topic = self._view.topic(request.topic)
+        partitions = self._view.partitions(topic, request.partitions)
+        if not topic.mirror_source:
+            raise PreconditionFailed(f"topic {topic.name} is not mirrored: it may have been promoted", field="topic")
+        if len(request.partitions) == 1:
+            return Target(partitions[0].group, LIMIT_MS)
+
+        def merge(answers: Answers[SubRequest, mirrors_pb2.DescribeMirrorResponse]) -> Any:
+            merged = self._description(topic)
+            for part, answer in answers:
+                if isinstance(answer, RaftmqError):
+                    merged.partitions.add(partition=part.about, error=grpc_status.to_message(answer))
+                else:
+                    merged.partitions.extend(answer.partitions)
+            return merged
+
+        parts = [
+            SubRequest(
+                mirrors_pb2.DescribeMirrorRequest(topic=topic.name, partitions=[one.partition]),
+                one.partition,
+                Target(one.group, LIMIT_MS),
+            )
+            for one in partitions
+        ]
+        return FanOut(parts, merge, LIMIT_MS)
+
+    def _description(self, topic: TopicRecord) -> mirrors_pb2.DescribeMirrorResponse:
+        return mirrors_pb2.DescribeMirrorResponse(
+            header=self._view.header(), mirror_source=topic.mirror_source, topic_id=topic.topic_id
+        )
+
+    async def describe(
+        self, request: mirrors_pb2.DescribeMirrorRequest, context: CallContext
+    ) -> mirrors_pb2.DescribeMirrorResponse:
+        """Describe the one partition of the request, as of a time after the call began."""
+        topic = self._view.topic(request.topic)
+        partition = self._view.partition(topic, request.partitions[0])
+        await self._view.local_partitions.barrier(partition.group, context.within(LIMIT_MS))
+        leader, response = self._leader(partition.group), self._description(topic)
+        lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
+        described = response.partitions.add(
+            partition=partition.partition,
+            end_offset=lag.end_offset,
+            source_end_offset=lag.source_end_offset,
+            fenced=leader.applied.is_fenced,
+        )
+        if lag.report_age_ms is not None:
+            described.report_age.FromMilliseconds(lag.report_age_ms)
+        return response
+
+    # -- promoting ---------------------------------------------------------------------------------------------------
+
+    async def fence(
+        self, request: mirrors_pb2.FenceMirrorRequest, context: CallContext
+    ) -> mirrors_pb2.FenceMirrorResponse:
+        _, group = self._partition(request)
+        await self._until_serving(group, context)
+        partitions, leader = self._view.local_partitions, self._leader(group)
+        if not leader.applied.is_fenced:
+            command = commands.FenceMirrorCommand()
+            stamp = led(partitions.replicas, group).stamp(self._clock.tick(), self._clock.wall_ms())
+            applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+            draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+            partitions.begin_command(group, draft, lambda answer: complete_future(applied, answer))
+            leader.fence_proposed()
+            await applied
+        return mirrors_pb2.FenceMirrorResponse(header=self._view.header(group))
+
+    def _promote_target(self, request: mirrors_pb2.PromoteTopicRequest) -> Target:
+        self._view.topic(request.topic, topic_id=request.topic_id)
+        return Target(CONTROLLER_GROUP, LIMIT_MS)
+
+    async def promote(
+        self, request: mirrors_pb2.PromoteTopicRequest, context: CallContext
+    ) -> mirrors_pb2.PromoteTopicResponse:
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        if topic.mirror_source:
+            fences = [
+                SubRequest(
+                    mirrors_pb2.FenceMirrorRequest(topic=topic.name, topic_id=topic.topic_id, partition=one.partition)
+                )
+                for one in topic.partitions
+            ]
+            # The fences are calls of their own, so each may be forwarded once even if this call already was.
+            own = replace(context, forwarded=False)
+            try:
+                await self._dispatcher.fan_out(FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own)
+            except MirrorFenced:
+                raise NoLeader(f"another call has just promoted topic {topic.name}: try again") from None
+            await self._view.decide(lambda image: promote_topic(image, topic.topic_id, len(fences)), context)
+        return mirrors_pb2.PromoteTopicResponse(header=self._view.controller_header())
