@@ -112,6 +112,18 @@ PRODUCE_LATENCY = _histogram(
     "stage",
 )
 PRODUCE_WAITING_BATCHES = _gauge("produce_waiting_batches", "Batches waiting for their acknowledgement.")
+MIRROR_LAG = _gauge(
+    "mirror_lag",
+    "Offsets of a mirrored topic's source that are not copied yet, in partitions led by this node, as of the mirror's "
+    "last report.",
+    "topic",
+)
+MIRROR_REPORT_AGE = _gauge(
+    "mirror_report_age_seconds",
+    "Time since the mirror last reported on a topic, for the oldest partition led by this node. It grows while the "
+    "mirror is stopped or cannot reach its source.",
+    "topic",
+)
 QUEUE_RECORDS = _gauge(
     "queue_records",
     "Records of a queue group in partitions led by this node, by state: unseen, ready, waiting, leased, delayed, "

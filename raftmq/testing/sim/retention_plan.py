@@ -23,6 +23,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, TRANSACTION_VERSION, decode_records
 from raftmq.core.records.entry import CHAIN_START, LogEntry
+from raftmq.core.records.mirrored import record_offsets
 from raftmq.node.assembly import NodeCore
 from raftmq.settings import OverflowPolicy
 from raftmq.v1 import types_pb2
@@ -185,8 +186,9 @@ def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record,
     hidden = left_out(entries)
     for entry in entries:
         if entry.kind is EntryKind.DATA and entry.index not in hidden:
-            batch = decode_records(types_pb2.BatchHeader.FromString(entry.inline), entry.payload)
-            for offset, record in enumerate(batch, entry.base_offset):
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+            batch = [] if header.flags & FLAG_CONTROL else decode_records(header, entry.payload)
+            for offset, record in zip(record_offsets(header, batch, entry.base_offset), batch, strict=True):
                 yield offset, record, entry.term
 
 

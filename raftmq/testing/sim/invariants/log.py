@@ -9,6 +9,7 @@ from raftmq.core.partition.queues.group import QueueCounter
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_records
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.mirrored import fits_entry
 from raftmq.errors import OverflowDropped
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Operation, OutOfRange, Partition, Send
@@ -112,7 +113,7 @@ class BatchesWhole(Invariant):
         if entry.kind is EntryKind.DATA:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             records = decode_records(header, entry.payload)
-            if not len(records) == header.count == entry.count:
+            if len(records) != header.count or not fits_entry(header, entry.version, entry.count):
                 self.violated(
                     f"group {sight.group_id}: entry {entry.index} has {len(records)} records, its header says "
                     f"{header.count}"

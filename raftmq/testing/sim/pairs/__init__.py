@@ -11,6 +11,7 @@ A run of this workload is called a *pair run*, because its seed draws at least o
 ``operations``  what an operator does: add partitions, recreate the topic, move replicas, take a backup
 ``logs``        the committed logs of the topic, including removed records and deleted topics
 ``checks``      the properties P1 to P7; P8, progress, is part of ``run``
+``mirror``      mirrors the topic, promotes the copy, and checks the property P9
 ``run``         the phases of a run, in the original cluster and in a restored one
 ``restore``     builds a simulated cluster from a backup
 """

@@ -77,6 +77,7 @@ ADDED_PARTITIONS = Feature("added partitions", ("records in added partitions",))
 RECREATION = Feature("delete and recreate", ("records in deleted topics",))
 REPLICA_MOVES = Feature("replica moves", ("replicas of the topic moved",))
 BACKUP = Feature("backup and restore", ("records restored",))
+MIRROR = Feature("mirror", ("records mirrored",))
 
 FEATURES = (
     COMPACT,
@@ -93,6 +94,7 @@ FEATURES = (
     RECREATION,
     REPLICA_MOVES,
     BACKUP,
+    MIRROR,
 )
 
 Pair = tuple[Feature, Feature]

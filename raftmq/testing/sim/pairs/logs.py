@@ -14,6 +14,7 @@ from raftmq.core.partition import commands
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.mirrored import record_offsets
 from raftmq.testing.sim.pairs.journal import Message, id_in
 from raftmq.testing.sim.pairs.plan import TOPIC
 from raftmq.testing.sim.retention_plan import Histories, left_out
@@ -55,11 +56,11 @@ class TopicLogs:
         return {(record.message.partition, record.key): record for record in self.visible}
 
 
-def topic_logs(histories: Histories) -> list[TopicLogs]:
+def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
     """Return the logs of every topic that has had the name, oldest first."""
     found: dict[int, TopicLogs] = {}
     for image in histories.images():
-        if (topic := image.topics.get(TOPIC)) is not None:
+        if (topic := image.topics.get(name)) is not None:
             logs = found.setdefault(topic.topic_id, TopicLogs(topic))
             for before, after in zip(logs.topic.partitions, topic.partitions, strict=False):
                 logs.moves += {replica.node for replica in before.replicas} != {r.node for r in after.replicas}
@@ -111,7 +112,8 @@ def _records(partition: int, entries: list[LogEntry]) -> Iterator[Stored]:
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if header.flags & FLAG_CONTROL:
             continue
-        for offset, record in enumerate(decode_records(header, entry.payload), entry.base_offset):
+        records = decode_records(header, entry.payload)
+        for offset, record in zip(record_offsets(header, records, entry.base_offset), records, strict=True):
             number = id_in((header.name, header.value) for header in record.headers)
             value = record.value if record.HasField("value") else None
             message = Message(number, partition, offset, entry.wall_ms // 1000)

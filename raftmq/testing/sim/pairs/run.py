@@ -25,6 +25,7 @@ from raftmq.testing.sim.pairs.checks import Checks, FinalRead
 from raftmq.testing.sim.pairs.consumers import Member, TokenWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.context import Context
 from raftmq.testing.sim.pairs.logs import TopicLogs, topic_logs
+from raftmq.testing.sim.pairs.mirror import Mirroring
 from raftmq.testing.sim.pairs.operations import Operator
 from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC, PairPlan
 from raftmq.testing.sim.pairs.producers import Writer
@@ -50,6 +51,7 @@ class PairRun:
         self._context = context
         self._cluster = context.cluster
         self._operator = Operator(context)
+        self._mirroring = Mirroring(context)
         self._tasks: list[tuple[Process, Task]] = []
         self._operating: list[asyncio.Task[None]] = []
         self._writing: list[asyncio.Task[None]] = []
@@ -120,6 +122,8 @@ class PairRun:
             self._spawn(f"worker {group}", partial(self._work, group))
         if features.CONSUMER_GROUP in context.features:
             self._spawn("member", lambda task: Member(context, task).run())
+        if features.MIRROR in context.features:
+            self._spawn("mirror", self._mirroring.run)
         if features.TRANSACTIONS in context.features:
             self._writing.append(self._spawn("transactor", lambda task: Writer(context, task).transact()))
             if groups:
@@ -146,12 +150,16 @@ class PairRun:
             process.post(task.end)
         self._expect(self._writing, "P8 progress: a producer does not finish")
         read = self._finish("final", self._drain)
+        if features.MIRROR in self._context.features:
+            self._finish("promotion", self._mirroring.promote)
         for process, _ in self._tasks:
             process.kill()
         cluster.checker.full()
         *_, live = logs = topic_logs(cluster.checker.histories)
         deleted = [other for other in original or logs if other.topic.topic_id != live.topic.topic_id]
         Checks(self._context, live, deleted, read).run()
+        if features.MIRROR in self._context.features:
+            self._mirroring.check(logs)
         found = {message for message, _, _ in read.records}
         for record in live.visible:
             if record.message not in found:

@@ -13,9 +13,10 @@ import { Records } from "../records/Records";
 import { commandOf, searchOf } from "../records/search";
 import { Partitions } from "./Partitions";
 import { TopicConsumers } from "./TopicConsumers";
+import { TopicMirror } from "./TopicMirror";
 import { TopicSettings } from "./TopicSettings";
 
-const TABS = { records: "Records", readers: "Consumers", partitions: "Partitions", settings: "Settings" };
+const TABS = { records: "Records", readers: "Consumers", partitions: "Partitions", settings: "Settings", mirror: "Mirror" };
 
 function retentionOf({ cleanupPolicy, retention, retentionBytes }: TopicInfo): string {
   if (cleanupPolicy === "CLEANUP_POLICY_COMPACT") return "compacted";
@@ -40,16 +41,18 @@ export function TopicPage() {
       `${count(activity.records, "record")} · ${size(activity.storedBytes)}`,
     `${count(known.partitions.length, "partition")} · replication factor ${known.replicationFactor}`,
     retentionOf(known),
+    known.mirrorSource && "read-only mirror",
   ];
   const command =
     tab === "records"
       ? commandOf(name, searchOf(url.get))
-      : raftmq(`topic ${tab === "settings" ? tab : "describe"}`, name);
+      : raftmq(tab === "mirror" ? "mirror status" : `topic ${tab === "settings" ? tab : "describe"}`, name);
+  const tabs = Object.entries(TABS).filter(([id]) => id !== "mirror" || id === tab || known?.mirrorSource);
   return (
     <Page title={name} about={facts?.filter(Boolean).join(" · ")} command={command}>
       <Tabs
         label="Topic sections"
-        tabs={Object.entries(TABS).map(([id, text]) => ({
+        tabs={tabs.map(([id, text]) => ({
           name: text,
           to: paths.topic(name, id === "records" ? undefined : id),
           isOpen: id === tab,
@@ -63,6 +66,7 @@ export function TopicPage() {
               {tab === "readers" && <TopicConsumers topic={name} />}
               {tab === "partitions" && <Partitions topic={topic} />}
               {tab === "settings" && <TopicSettings topic={topic} />}
+              {tab === "mirror" && <TopicMirror topic={name} />}
             </>
           )
         }

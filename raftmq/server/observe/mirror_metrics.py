@@ -1,0 +1,20 @@
+"""Collects the lag of the mirrored topics whose partitions this node leads."""
+
+from __future__ import annotations
+
+from raftmq.node.assembly import NodeCore
+from raftmq.server.observe import metrics
+from raftmq.server.observe.metrics import Readings
+
+
+def collect(readings: Readings, node_core: NodeCore) -> None:
+    clock, led = node_core.queues.clock, node_core.replicas.led
+    for topic in node_core.controller.image.topics.values():
+        if not topic.mirror_source:
+            continue
+        replicas = [led[partition.group] for partition in topic.partitions if partition.group in led]
+        lags = [one.leadership.mirror.lag(clock.tick(), clock.wall_ms()) for one in replicas if one.leadership]
+        if lags:
+            readings.put(metrics.MIRROR_LAG, sum(lag.offsets for lag in lags), topic.name)
+            ages_s = [float("inf") if lag.report_age_ms is None else lag.report_age_ms / 1000 for lag in lags]
+            readings.put(metrics.MIRROR_REPORT_AGE, max(ages_s), topic.name)

@@ -1,0 +1,222 @@
+"""Mirrors the topic of a pair run, promotes the copy, and checks it (property P9).
+
+The copy is a second topic in the same cluster, so that the faults hit both sides of the mirror. It has the settings and
+groups of the original, which means that every feature of the run also meets mirrored batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from raftmq.client.client import Client
+from raftmq.errors import UnknownTopic
+from raftmq.mirror.destination import Destination
+from raftmq.mirror.promotion import wait_until_complete
+from raftmq.mirror.raftmq_source import RaftmqSource
+from raftmq.mirror.runner import Mirror, MirrorOptions
+from raftmq.mirror.source import Bounds, MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
+from raftmq.testing.sim.invariants import Violated
+from raftmq.testing.sim.pairs.consumers import message_of
+from raftmq.testing.sim.pairs.context import Context
+from raftmq.testing.sim.pairs.features import CONSUMER_GROUP
+from raftmq.testing.sim.pairs.logs import Stored, TopicLogs, topic_logs
+from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
+from raftmq.testing.sim.workload import Task, until_done
+
+PREFIX = "copy-of-"
+COPY = PREFIX + TOPIC
+INTERVAL_S = 0.3
+LATE_GROUP = "after-promotion"
+
+Place = tuple[int, int, int]
+"""The partition, the offset and the id of a record."""
+
+
+class RenamingSource:
+    """Presents topics and consumer groups with `PREFIX`, so that they can be mirrored within their cluster."""
+
+    def __init__(self, client: Client) -> None:
+        self._source = RaftmqSource(client)
+
+    async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
+        topics = await self._source.topics(lambda name: is_selected(PREFIX + name))
+        return [replace(topic, name=PREFIX + topic.name) for topic in topics]
+
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
+        return await self._source.bounds(_original(topic), partitions)
+
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+        return self._source.read(_original(topic), partition, offset)
+
+    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+        return await self._source.held_messages(_original(topic), partition, first, end)
+
+    async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
+        groups = await self._source.consumer_groups([name.removeprefix(PREFIX) for name in topics])
+        return [
+            SourceGroup(PREFIX + name, has_members, {(PREFIX + key[0], key[1]): one for key, one in commits.items()})
+            for name, has_members, commits in groups
+        ]
+
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+        return await self._source.queue_positions(_original(topic))
+
+
+def _original(topic: SourceTopic) -> SourceTopic:
+    return replace(topic, name=topic.name.removeprefix(PREFIX))
+
+
+@dataclass(slots=True)
+class _Read:
+    """What a consumer found in a topic. `starts` were asked for afterwards."""
+
+    topic_id: int
+    records: list[Place]
+    starts: dict[int, int]
+
+
+class Mirroring:
+    """Runs the mirror of one simulated cluster, and keeps what is needed to judge it."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._promoted: list[_Read] = []
+        """A read of each copy after its promotion. The last is the copy of the final topic."""
+        self._source: _Read | None = None
+        self._delivered: list[Place] = []
+
+    async def run(self, task: Task) -> None:
+        """Run mirrors until the process is killed. During the faults they are often killed, and sometimes run twice."""
+        while self._source is None:
+            count = 1 if task.stopping() else task.rng.choice((1, 1, 2))
+            mirrors = [asyncio.create_task(self._mirror(task.client)) for _ in range(count)]
+            lifetime_s = None if task.stopping() else task.rng.uniform(0.1, 1.0)
+            ended, _ = await asyncio.wait(mirrors, timeout=lifetime_s, return_when=asyncio.FIRST_COMPLETED)
+            for mirror in mirrors:
+                mirror.cancel()
+            await asyncio.wait(mirrors)
+            if any([mirror.result() for mirror in mirrors if mirror in ended]):  # noqa: C419  raises every error
+                await self._replace_copy(task.client)
+            await asyncio.sleep(0.02)
+
+    async def _mirror(self, client: Client) -> bool:
+        """Run one mirror, and return whether it found that its source has changed."""
+        replicas = self._context.cluster.plan.replication_factor
+        options = MirrorOptions([COPY], replication_factor=replicas, interval_s=INTERVAL_S, skip_deleted=True)
+        try:
+            with self._context.tolerating_errors():
+                await Mirror(RenamingSource(client), client, options, lambda _: None).run()
+        except SourceChanged as error:
+            if not (self._context.journal.recreations or self._context.name_prefix):
+                raise Violated(f"P9 mirror: the source has not changed, but the mirror says: {error}") from None
+            return True
+        except MirrorError:
+            pass  # the topic is being recreated, or this node does not know it yet
+        return False
+
+    async def _replace_copy(self, client: Client) -> None:
+        """Promote, read and delete a copy whose source was recreated or restored."""
+
+        async def promote_and_read() -> None:
+            with suppress(UnknownTopic):  # a node that lags showed the mirror a copy that is already deleted
+                await Destination(client).promote(COPY)
+                self._promoted.append(await _read(client, COPY))
+
+        async def delete() -> None:
+            with suppress(UnknownTopic):
+                await client.admin.delete_topic(COPY)
+
+        await until_done(promote_and_read)
+        await until_done(delete)
+
+    async def promote(self, task: Task) -> None:
+        """Promote the copy of the drained topic while its mirror is running, and use it."""
+        client, destination = task.client, Destination(task.client)
+
+        async def is_complete() -> bool:
+            with self._context.tolerating_errors():
+                source = await client.admin.describe_topic(TOPIC)
+                copy = await client.admin.describe_topic(COPY)
+                is_current = copy.mirror_source.endswith(f"{client.cluster_id}, topic id {source.topic_id}")
+                if is_current and len(copy.partitions) == len(source.partitions):
+                    return await wait_until_complete(destination, [COPY], 10.0)
+            return False
+
+        while not await is_complete():  # noqa: ASYNC110  virtual time
+            await asyncio.sleep(INTERVAL_S)
+        self._source = await _read(client, TOPIC)
+        await until_done(lambda: destination.promote(COPY))
+        await self._expect_same_positions(client)
+        self._promoted.append(await _read(client, COPY))
+        await until_done(lambda: client.queues.set_group(COPY, LATE_GROUP))
+        await until_done(lambda: self._drain_late_group(client))
+
+    async def _expect_same_positions(self, client: Client) -> None:
+        for group in self._context.queue_groups():
+            for counts in (await client.queues.describe_group(COPY, group))[1]:
+                if counts.backlog:
+                    raise Violated(f"P9 mirror: queue group {group} has finished, but its copy has not: {counts}")
+        if CONSUMER_GROUP in self._context.features:
+            original = await client.groups.committed(CONSUMER_GROUP_NAME)
+            copied = await client.groups.committed(PREFIX + CONSUMER_GROUP_NAME)
+            for (_, partition), committed in original.items():
+                copy = copied.get((COPY, partition))
+                if copy is None or copy.offset != committed.offset:
+                    raise Violated(f"P9 mirror: partition {partition} has {committed}, but its copy has {copy}")
+
+    async def _drain_late_group(self, client: Client) -> None:
+        """Let a new queue group read the copy from its start, through all gaps."""
+        async with client.queue(COPY, group=LATE_GROUP) as worker:
+            while any(counts.backlog for counts in (await client.queues.describe_group(COPY, LATE_GROUP))[1]):
+                while (message := await worker.get(200)) is not None:
+                    self._delivered.append((message.partition, message.offset, message_of(message).id))
+                    await message.ack()
+
+    def check(self, originals: Sequence[TopicLogs]) -> None:
+        """P9: The copy has the source's committed records at their offsets, and nothing else. Readers get all that
+        retention and compaction have left of them. `originals` ends with the logs of the final topic."""
+        assert self._source is not None
+        copies = {logs.topic.topic_id: logs for logs in topic_logs(self._context.cluster.checker.histories, COPY)}
+        for read in self._promoted:
+            self._check_read(read, copies[read.topic_id])
+        copy, original = copies[self._promoted[-1].topic_id], originals[-1]
+        committed = {_place(record): _content(record) for record in original.visible}
+        copied = {_place(record): _content(record) for record in copy.records}
+        if wrong := [place for place, content in copied.items() if committed.get(place) != content]:
+            raise Violated(f"P9 mirror: the copy has {wrong[0]}, which the source does not")
+        if missing := [place for place in self._source.records if place not in copied]:
+            raise Violated(f"P9 mirror: the copy lacks {missing[0]}")
+        if copy.ends != original.ends:
+            raise Violated(f"P9 mirror: the source ends at {original.ends}, but the copy at {copy.ends}")
+        if unknown := [place for place in self._delivered if place not in copied]:
+            raise Violated(f"P9 mirror: a queue group of the copy delivered {unknown[0]}, which is not in its log")
+        self._context.counts["records mirrored"] += len(copied)
+        self._context.counts["gaps mirrored"] += sum(copy.ends) - len(copied)
+
+    def _check_read(self, read: _Read, logs: TopicLogs) -> None:
+        found, newest = set(read.records), logs.newest()
+        if len(found) < len(read.records) or not found <= set(map(_place, logs.records)):
+            raise Violated(f"P9 mirror: a consumer of the copy read {read.records}, which differs from its log")
+        for record in logs.records:
+            partition, offset, _ = place = _place(record)
+            is_obsolete = record.value is None or newest[partition, record.key] != record
+            if not (place in found or offset < read.starts[partition] or (self._context.compacts and is_obsolete)):
+                raise Violated(f"P9 mirror: a consumer of the copy misses {place}")
+
+
+def _place(record: Stored) -> Place:
+    return record.message.partition, record.message.offset, record.message.id
+
+
+def _content(record: Stored) -> tuple[object, ...]:
+    return record.key, record.value, record.deliver_at_ms
+
+
+async def _read(client: Client, topic: str) -> _Read:
+    topic_id = (await client.admin.describe_topic(topic)).topic_id
+    async with client.consumer(topic, start="earliest", until="high_watermark", on_trimmed="earliest") as consumer:
+        records = [(record.partition, record.offset, message_of(record).id) async for record in consumer]
+    return _Read(topic_id, records, {one.partition: one.log_start_offset for one in await client.list_offsets(topic)})
