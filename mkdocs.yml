@@ -20,6 +20,7 @@ nav:
       - docs/kafka.md
       - docs/rabbitmq.md
       - docs/from-rabbitmq.md
+      - docs/from-kafka.md
       - docs/sqs.md
       - docs/sns.md
       - docs/protocols.md
@@ -35,6 +36,7 @@ nav:
       - docs/monitoring.md
       - docs/operating.md
       - docs/backup.md
+      - docs/disaster-recovery.md
       - docs/troubleshooting.md
   - Reference:
       - reference/commands.md
@@ -59,6 +61,7 @@ nav:
           - reference/grpc/access.md
           - reference/grpc/rules.md
           - reference/grpc/backup.md
+          - reference/grpc/mirrors.md
           - reference/grpc/types.md
       - Python API:
           - Client: reference/python/client.md

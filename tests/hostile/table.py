@@ -19,6 +19,7 @@ from tests.hostile.access_rows import access_rows
 from tests.hostile.backup_rows import backup_rows
 from tests.hostile.exchange_rows import exchange_requests
 from tests.hostile.group_rows import group_rows
+from tests.hostile.mirror_rows import mirror_rows
 from tests.hostile.monitoring_rows import monitoring_rows
 from tests.hostile.node import CANARY_ID, METHODS, TOPIC, bodies
 from tests.hostile.rows import BAD_CLEANUPS, BAD_DEPTHS, Row, filled, row
@@ -599,6 +600,7 @@ ROWS = [
     *rule_rows(),
     *monitoring_rows(),
     *transaction_rows(),
+    *mirror_rows(),
     *access_rows(),
     *(Row(*parts) for parts in queue_rows.rows(TOPIC)),
 ]  # fmt: skip

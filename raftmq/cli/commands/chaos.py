@@ -25,7 +25,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge, run
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import load as load_config
-from raftmq.testing.chaos import engine, experiment, template, verdict
+from raftmq.testing.chaos import engine, experiment, proxies, source_loss, template, verdict
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
@@ -171,6 +171,35 @@ def run_experiment(
         if found.level is Level.PASS and not keep_data:
             _drop_data(folder, plan)
         _show(found, folder, junit_file, as_json=as_json)
+
+    run(command)
+
+
+@app.command("failover", epilog=EXITS_HELP)
+def run_failover(
+    directory: Annotated[
+        Path | None,
+        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
+    ] = None,
+) -> None:
+    """Mirror a cluster over an 80 ms link, lose it, and check that the copy can take over."""
+
+    async def command() -> None:
+        if missing := proxies.why_missing():
+            output.complain(f"UNAVAILABLE: {missing}")
+            raise typer.Exit(ChaosExit.UNAVAILABLE)
+        folder = directory or RUNS / f"failover-{datetime.now():%Y%m%d-%H%M%S}"
+        if folder.exists():
+            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+        try:
+            history = await source_loss.run(folder, sys.executable, LocalCluster, output.notice)
+        except TimeoutError:
+            raise CommandError("FAIL: the experiment made no progress", hint=f"its logs are in {folder}") from None
+        violations = history.violations()
+        is_valid = history.round_trip_ms >= source_loss.ROUND_TRIP_MS
+        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        raise typer.Exit(result)
 
     run(command)
 

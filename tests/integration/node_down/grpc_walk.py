@@ -84,6 +84,7 @@ async def walk(address: str, existing_topic: str, down: int) -> set[str]:
             await _consumer_groups(call, topic)
             await _transactions(call, topic)
             await _exchanges(call, topic)
+        await _mirrors(call)
         await _access(call)
         await _cluster(call, existing_topic, down)
         await _backup(call)
@@ -266,6 +267,15 @@ async def _transfer_leader(call: Caller, topic: str, up: set[int]) -> None:
     """Move the leadership of a partition to its follower. Right after an election, that is not known to be in sync."""
     leader = (await call("Admin.DescribeTopic", name=topic)).topic.partitions[0].leader_node_id
     await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=min(up - {leader}))
+
+
+async def _mirrors(call: Caller) -> None:
+    await call("Admin.CreateTopic", name="mirrored", partitions=2, mirror_source="another cluster")
+    await call("Mirrors.AppendMirrored", topic="mirrored", partition=0, end_offset=5)
+    await call("Mirrors.ReportSource", topic="mirrored", partition=0, source_end_offset=7)
+    assert (await call("Mirrors.DescribeMirror", topic="mirrored")).partitions[0].end_offset == 5
+    await call("Mirrors.FenceMirror", topic="mirrored", partition=0)
+    await call("Mirrors.PromoteTopic", topic="mirrored")
 
 
 async def _backup(call: Caller) -> None:

@@ -55,6 +55,7 @@ HISTORY: list[Event] = [
     replace(created(2, "__groups", 3), kind=TopicKind.CONSUMER_GROUPS),
     events.TopicAltered(1, TopicSettings(1, 2, 3, 4, 5, 6, 7, 8, 9, "block", 4)),
     added(1, 5, 2),
+    events.MirrorSourceSet(1, "another cluster"),
     QueueGroupSet(1, 1, "workers", QueueSettings()),
     QueueGroupSet(1, 1, "workers", QueueSettings(lease_ms=1234, paused=True)),
     QueueGroupSet(2, 1, "auditors", QueueSettings()),

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from raftmq.client.client import Client
+from raftmq.common.ids import Offset
 from raftmq.errors import UnknownTopic
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import wait_until_complete
@@ -24,6 +25,7 @@ from raftmq.testing.sim.pairs.context import Context
 from raftmq.testing.sim.pairs.features import CONSUMER_GROUP
 from raftmq.testing.sim.pairs.logs import Stored, TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
+from raftmq.testing.sim.retention_plan import Histories
 from raftmq.testing.sim.workload import Task, until_done
 
 PREFIX = "copy-of-"
@@ -38,15 +40,23 @@ Place = tuple[int, int, int]
 class RenamingSource:
     """Presents topics and consumer groups with `PREFIX`, so that they can be mirrored within their cluster."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, histories: Histories | None = None) -> None:
+        """`histories` is told how far the source was trimmed, because the mirror may trim the copy just as far."""
         self._source = RaftmqSource(client)
+        self._histories = histories
 
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
         topics = await self._source.topics(lambda name: is_selected(PREFIX + name))
         return [replace(topic, name=PREFIX + topic.name) for topic in topics]
 
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
-        return await self._source.bounds(_original(topic), partitions)
+        bounds = await self._source.bounds(_original(topic), partitions)
+        if self._histories is not None and (copy := self._histories.metadata().topics.get(topic.name)):
+            allowed = self._histories.deleted_below
+            for one in copy.partitions:
+                if one.partition in bounds:
+                    allowed[one.group] = Offset(max(allowed.get(one.group, 0), bounds[one.partition].start))
+        return bounds
 
     def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
         return self._source.read(_original(topic), partition, offset)
@@ -108,7 +118,8 @@ class Mirroring:
         options = MirrorOptions([COPY], replication_factor=replicas, interval_s=INTERVAL_S, skip_deleted=True)
         try:
             with self._context.tolerating_errors():
-                await Mirror(RenamingSource(client), client, options, lambda _: None).run()
+                source = RenamingSource(client, self._context.cluster.checker.histories)
+                await Mirror(source, client, options, lambda _: None).run()
         except SourceChanged as error:
             if not (self._context.journal.recreations or self._context.name_prefix):
                 raise Violated(f"P9 mirror: the source has not changed, but the mirror says: {error}") from None

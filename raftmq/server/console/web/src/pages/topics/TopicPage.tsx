@@ -16,7 +16,13 @@ import { TopicConsumers } from "./TopicConsumers";
 import { TopicMirror } from "./TopicMirror";
 import { TopicSettings } from "./TopicSettings";
 
-const TABS = { records: "Records", readers: "Consumers", partitions: "Partitions", settings: "Settings", mirror: "Mirror" };
+const TABS = {
+  records: "Records",
+  readers: "Consumers",
+  partitions: "Partitions",
+  settings: "Settings",
+  mirror: "Mirror",
+};
 
 function retentionOf({ cleanupPolicy, retention, retentionBytes }: TopicInfo): string {
   if (cleanupPolicy === "CLEANUP_POLICY_COMPACT") return "compacted";

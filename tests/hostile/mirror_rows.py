@@ -1,0 +1,26 @@
+"""Bad requests about mirrored topics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftmq.v1 import admin_pb2, mirrors_pb2
+from tests.hostile.node import TOPIC
+from tests.hostile.rows import Row, filled, row
+
+MIRRORS = "/raftmq.v1.Mirrors"
+INVALID = "INVALID_ARGUMENT"
+
+
+def mirror_rows() -> Iterator[Row]:
+    for method in ("AppendMirrored", "ReportSource", "FenceMirror", "DescribeMirror", "PromoteTopic"):
+        name, kind = f"{MIRRORS}/{method}", getattr(mirrors_pb2, f"{method}Request")
+        yield row(name, "no topic", kind(), INVALID, "topic")
+        if "partition" in kind.DESCRIPTOR.fields_by_name:
+            yield row(name, "no partition", kind(topic=TOPIC), INVALID, "partition")
+            yield row(
+                name, "an ordinary topic", filled(kind, {"topic": TOPIC, "partition": 0}), "MIRROR_FENCED", "topic"
+            )
+    for what, source in (("a long source", "x" * 513), ("a source with a line end", "a\nb")):
+        request = admin_pb2.CreateTopicRequest(name="mirrored", mirror_source=source)
+        yield row("/raftmq.v1.Admin/CreateTopic", what, request, INVALID, "mirror_source")

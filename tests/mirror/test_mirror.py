@@ -1,0 +1,238 @@
+"""Mirrors in a simulated cluster, which is both their source and their destination."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
+
+import pytest
+
+from raftmq.client.client import Client
+from raftmq.common.health.types import TopicDescription
+from raftmq.common.ids import GroupId, Offset
+from raftmq.core.records.batch import GAP_MAX
+from raftmq.core.records.mirrored import check_mirrored
+from raftmq.core.records.protobuf_wire import encode_record
+from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
+from raftmq.mirror.batches import BATCH_RECORDS, Append, pack
+from raftmq.mirror.destination import Destination
+from raftmq.mirror.partition import PartitionCopier
+from raftmq.mirror.promotion import describe_topics, wait_until_complete
+from raftmq.mirror.raftmq_source import RaftmqSource
+from raftmq.mirror.runner import Mirror, MirrorOptions
+from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceTopic
+from raftmq.settings import QueueSettings
+from raftmq.sim import Cluster
+from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
+from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
+
+TOPIC, COPY = "orders", PREFIX + "orders"
+
+
+def simulate(scenario: Callable[[Client], Awaitable[None]]) -> None:
+    async def connected(client: Client) -> None:
+        async with client:
+            await scenario(client)
+
+    with Cluster(nodes=1) as cluster:
+        # The simulator rejects deletions of records that it was not told about.
+        cluster._cluster.checker.histories.deleted_below.update({GroupId(group): Offset(3) for group in range(1, 20)})
+        cluster.run(connected(cluster.client()), limit_s=120)
+
+
+def records_at(*offsets: int, end: int = 0) -> Slice:
+    return Slice(end or offsets[-1] + 1, list(offsets), [encode_record(b"key", b"%d" % at) for at in offsets])
+
+
+async def mirrored_topic(client: Client, found: Slice) -> TopicDescription:
+    await Destination(client).create(SourceTopic(COPY, "a test", 1, {}), 0)
+    topic = await client.admin.describe_topic(COPY)
+    for append in pack(found, 0):
+        await Destination(client).append(topic, 0, append, found.end)
+    return topic
+
+
+async def write(client: Client, *values: bytes, topic: str = TOPIC, partition: int = 0) -> None:
+    async with client.producer(topic) as producer:
+        for value in values:
+            await producer.send(value, partition=partition)
+
+
+async def read(client: Client, topic: str) -> list[tuple[int, bytes | None]]:
+    async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
+        return [(record.offset, record.value) async for record in consumer]
+
+
+def mirror(client: Client, *, skip_deleted: bool = False) -> Mirror:
+    options = MirrorOptions([COPY], interval_s=0.3, skip_deleted=skip_deleted)
+    return Mirror(RenamingSource(client), client, options, lambda _: None)
+
+
+@asynccontextmanager
+async def mirroring(client: Client, *, skip_deleted: bool = False) -> AsyncIterator[None]:
+    """Run a mirror during the block, and kill it once it has caught up."""
+    running = asyncio.create_task(mirror(client, skip_deleted=skip_deleted).run())
+    await asyncio.sleep(2)
+    yield
+    assert await wait_until_complete(Destination(client), [COPY], 20)
+    running.cancel()
+    with suppress(asyncio.CancelledError):
+        await running
+
+
+async def catch_up(client: Client, *, skip_deleted: bool = False) -> None:
+    async with mirroring(client, skip_deleted=skip_deleted):
+        pass
+
+
+def test_a_gap_after_every_record_does_not_shorten_batches() -> None:
+    appends = list(pack(records_at(*range(0, 4 * BATCH_RECORDS, 2), end=4 * BATCH_RECORDS), 0))
+    assert [append.batch and append.batch.header.count for append in appends] == [BATCH_RECORDS, BATCH_RECORDS, None]
+    assert all(one.end_offset == following.base_offset for one, following in pairwise(appends))
+
+
+@pytest.mark.parametrize("deltas", [(3, 1, 5), (1, 1, 5), (1, 2, 4), (1, 2, 6), (1, None, 5)])
+def test_a_sparse_batch_with_wrong_offsets_is_rejected(deltas: tuple[int | None, ...]) -> None:
+    raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=delta) for delta in deltas]).SerializeToString()
+    batch = types_pb2.RecordBatch(header=types_pb2.BatchHeader(count=3, raw_size=len(raw), flags=4), records=raw)
+    with pytest.raises(InvalidArgument, match="must ascend to 5"):
+        check_mirrored(batch, 6, 0, 1024)
+
+
+def test_consumers_and_queue_groups_skip_gaps_of_billions() -> None:
+    offsets = [3 * GAP_MAX, 3 * GAP_MAX + 2, 4 * GAP_MAX - 5, 6 * GAP_MAX]
+
+    async def scenario(client: Client) -> None:
+        await mirrored_topic(client, records_at(*offsets, end=offsets[-1] + 3))
+        assert await read(client, COPY) == [(at, b"%d" % at) for at in offsets]
+        await client.queues.set_group(COPY, "work")
+        async with client.queue(COPY, "work") as worker:
+            for offset in offsets:
+                message = await worker.get(5_000)
+                assert message is not None
+                assert message.offset == offset
+                await message.ack()
+            assert await worker.get(1_000) is None
+        (counts,) = (await client.queues.describe_group(COPY, "work"))[1]
+        assert (counts.backlog, counts.done) == (0, len(offsets))
+
+    simulate(scenario)
+
+
+def test_only_the_mirror_writes_until_the_promotion_and_never_after_it() -> None:
+    async def scenario(client: Client) -> None:
+        topic, destination = await mirrored_topic(client, records_at(1, end=3)), Destination(client)
+        with pytest.raises(UnexpectedOffset):
+            await destination.append(topic, 0, Append(0, 3), 3)
+        with pytest.raises(TopicReadOnly):
+            await write(client, b"early", topic=COPY)
+        begin = transactions_pb2.BeginTransactionRequest(id="till")
+        begun = await destination.write(lambda node: node.transactions.BeginTransaction, begin)
+        transaction = {"id": "till", "producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
+        enlist = transactions_pb2.EnlistRequest(transaction=transaction, partitions=[{"topic": COPY}])
+        with pytest.raises(TopicReadOnly):
+            await destination.write(lambda node: node.transactions.Enlist, enlist)
+        await destination.report(topic, 0, 10, {})
+        assert (await describe_topics(destination, [COPY]))[0].lag == 7
+
+        fence = mirrors_pb2.FenceMirrorRequest(topic=COPY, partition=0)
+        await destination.write(lambda node: node.mirrors.FenceMirror, fence)
+        with pytest.raises(MirrorFenced, match="being promoted"):
+            await destination.append(topic, 0, Append(3, 4), 4)
+        await destination.promote(COPY)
+        await write(client, b"own", topic=COPY)
+        assert await read(client, COPY) == [(1, b"1"), (3, b"own")]
+
+    simulate(scenario)
+
+
+def test_settings_partitions_and_offsets_follow_but_never_pass_the_copy() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        async with mirroring(client):
+            await write(client, b"a", b"b")
+            await client.admin.alter_topic(TOPIC, partitions=2, retention_ms=3_600_000)
+            await write(client, b"c", partition=1)
+            await client.groups.commit_offsets("billing", {(TOPIC, 0): 1, (TOPIC, 1): 50})
+        assert (await client.admin.describe_topic(COPY)).retention_ms == 3_600_000
+        assert sorted(await read(client, COPY)) == [(0, b"a"), (0, b"c"), (1, b"b")]
+        committed = await client.groups.committed(PREFIX + "billing")
+        assert {key: one.offset for key, one in committed.items()} == {(COPY, 0): 1, (COPY, 1): 1}
+
+    simulate(scenario)
+
+
+def test_a_queue_group_resumes_at_a_message_that_has_left_the_source_log() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings(lease_ms=600_000)})
+        await write(client, b"done", b"in flight", b"done too")
+        first, _, last = await client.queues.receive(TOPIC, "work", wait_ms=1_000)
+        await client.queues.settle(TOPIC, "work", [first.token, last.token], "ack")
+        await client.admin.delete_records(TOPIC, {0: 3})
+        await write(client, b"new")
+        await catch_up(client)
+        await Destination(client).promote(COPY)
+        received = await client.queues.receive(COPY, "work", wait_ms=1_000)
+        assert [(message.offset, message.value) for message in received] == [(1, b"in flight"), (3, b"new")]
+
+    simulate(scenario)
+
+
+def test_records_that_were_deleted_before_they_were_copied_stop_the_mirror() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, b"a")
+        await catch_up(client)
+        await write(client, b"b", b"c")
+        await client.admin.delete_records(TOPIC, {0: 2})
+        with pytest.raises(MirrorError, match="deleted offsets 1 to 1"):
+            await mirror(client).run()
+        await catch_up(client, skip_deleted=True)
+        assert await read(client, COPY) == [(2, b"c")]
+
+    simulate(scenario)
+
+
+def test_a_recreated_source_stops_a_running_mirror() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        running = asyncio.create_task(mirror(client).run())
+        await asyncio.sleep(2)
+        await client.admin.delete_topic(TOPIC)
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, b"other")
+        with pytest.raises(SourceChanged, match="was recreated"):
+            await running
+        assert await read(client, COPY) == []
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("written", "finding"), [(1, "it ends at offset 1"), (4, "no longer has the record")])
+def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, finding: str) -> None:
+    async def scenario(client: Client) -> None:
+        topic, source = await mirrored_topic(client, records_at(0, 1, end=3)), RaftmqSource(client)
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, *[b"other"] * written)
+        (source_topic,) = await source.topics(TOPIC.__eq__)
+        with pytest.raises(SourceChanged, match=finding):
+            await PartitionCopier(source, Destination(client), source_topic, topic, 0, lambda _: None).run()
+
+    simulate(scenario)
+
+
+def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        running = asyncio.create_task(mirror(client).run())
+        await asyncio.sleep(2)
+        await Destination(client).promote(COPY)
+        await running
+        with pytest.raises(MirrorError, match="nothing to copy"):
+            await mirror(client).run()
+        with pytest.raises(RaftmqError, match="not mirrored"):
+            await describe_topics(Destination(client), [COPY])
+
+    simulate(scenario)
