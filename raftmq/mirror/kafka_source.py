@@ -142,11 +142,13 @@ class KafkaSource:
         return Slice(end)
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
+        """Return the offsets without their metadata, which confluent-kafka can return with stray bytes at its end."""
+
         async def describe(group: Any) -> SourceGroup:
             request = [confluent_kafka.ConsumerGroupTopicPartitions(group.group_id)]
             futures = self._admin.list_consumer_group_offsets(request, request_timeout=TIMEOUT_S)
             commits = {
-                (one.topic, one.partition): Commit(one.offset, one.metadata or "")
+                (one.topic, one.partition): Commit(one.offset, "")
                 for found in (await _results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)).values()
                 for one in found.topic_partitions
                 if one.topic in topics and one.error is None and one.offset >= 0
