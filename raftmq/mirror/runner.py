@@ -117,12 +117,11 @@ class Mirror:
         The destination is asked first, so that a promotion ends the mirror even if the source is lost.
         """
         present = await self._present_topics()
-        for name, mirrored in list(self.topics.items()):
-            topic = present.get(name)
-            if topic is not None and (topic.topic_id != mirrored.topic.topic_id or not topic.mirror_source):
-                self._stop(name)
-                self._writable.update(() if topic.mirror_source else [name])
-        if self._has_copied and self._writable and not self.topics:
+        promoted = [name for name in self.topics if name in present and not present[name].mirror_source]
+        for name in promoted:
+            self._stop(name)
+            self._writable.add(name)
+        if promoted and not self.topics:
             return False
         sources = {topic.name: topic for topic in await self._source.topics(self._options.selects)}
         for name in self.topics.keys() - sources.keys():
@@ -167,6 +166,8 @@ class Mirror:
                 f"{topic.mirror_source}, but the source is {source.identity}",
             )
         self._has_copied = True
+        if topic.name in self.topics and self.topics[topic.name].topic.topic_id != topic.topic_id:
+            self._stop(topic.name)  # an operator has deleted the copy, so it starts over
         mirrored = self.topics.setdefault(topic.name, MirroredTopic(source, topic))
         mirrored.source, mirrored.topic = source, topic
         for copier in mirrored.copiers:

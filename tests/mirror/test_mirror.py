@@ -195,6 +195,18 @@ def test_records_that_were_deleted_before_they_were_copied_stop_the_mirror() -> 
     simulate(scenario)
 
 
+def test_a_copy_that_is_deleted_under_a_running_mirror_is_copied_again() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, b"a")
+        async with mirroring(client):
+            await client.admin.delete_topic(COPY)
+            await asyncio.sleep(2)
+        assert await read(client, COPY) == [(0, b"a")]
+
+    simulate(scenario)
+
+
 def test_a_recreated_source_stops_a_running_mirror() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)

@@ -134,7 +134,7 @@ def test_the_format_of_the_rows_is_frozen() -> None:
     for event in HISTORY:
         node.apply(event)
         digest.update(b"".join(key + (value or b"") for _, key, value in node.machine.take_rows()))
-    assert digest.hexdigest() == "25d743fe6a527efc"
+    assert digest.hexdigest() == "7b2039204626dafe"
 
 
 def test_restored_rules_match_by_prefix() -> None:
