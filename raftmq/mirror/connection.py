@@ -45,7 +45,7 @@ class Connection:
     async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
         request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)
         listed = await self.read(lambda node: node.broker.ListOffsets, request)
-        return {one.partition: Bounds(one.log_start_offset, one.last_stable_offset) for one in listed.partitions}
+        return {one.partition: Bounds(one.log_start_offset, one.high_watermark) for one in listed.partitions}
 
     async def fetch(
         self, topic: str, topic_id: int, partition: int, offset: int, max_bytes: int, wait_ms: int = 0

@@ -12,9 +12,11 @@ from raftmq.core.records.mirrored import record_offsets
 from raftmq.errors import OffsetOutOfRange
 from raftmq.mirror.batches import BATCH_BYTES, Append
 from raftmq.mirror.connection import Connection
-from raftmq.mirror.source import Bounds, SourceTopic
+from raftmq.mirror.source import Bounds, MirrorError, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS
-from raftmq.v1 import admin_pb2, mirrors_pb2, types_pb2
+from raftmq.v1 import admin_pb2, broker_pb2, mirrors_pb2, types_pb2
+
+MIRRORS_API_LEVEL = 14
 
 
 class LastRecord(NamedTuple):
@@ -26,6 +28,10 @@ class Destination(Connection):
     """Creates, fills and promotes mirrored topics. Writes name the topic's id, so none reaches a recreated topic."""
 
     async def create(self, source: SourceTopic, replication_factor: int) -> None:
+        """Create a mirrored topic. Raises MirrorError if the node is so old that it would create a writable one."""
+        info = await self.read(lambda node: node.broker.GetServerInfo, broker_pb2.GetServerInfoRequest())
+        if info.api_level < MIRRORS_API_LEVEL:
+            raise MirrorError("the destination cluster does not support mirrored topics", "upgrade all of its nodes")
         request = admin_pb2.CreateTopicRequest(
             name=source.name,
             partitions=source.partitions,
@@ -36,13 +42,17 @@ class Destination(Connection):
         await self.write(lambda node: node.admin.CreateTopic, request)
 
     async def alter(self, topic: TopicDescription, source: SourceTopic) -> None:
-        """Give `topic` the settings and partitions of `source`. Raises UnexpectedVersion if it has changed since it was
-        described, for example by a promotion."""
+        """Give `topic` the partitions of `source` or, if it has them, its settings. They are separate requests, so that
+        a rejected setting does not keep records from being copied.
+
+        Raises UnexpectedVersion if the topic has changed since it was described, for example by a promotion.
+        """
         changes = {name: value for name, value in source.settings.items() if getattr(topic, name) != value}
         request = admin_pb2.AlterTopicRequest(name=topic.name, expected_version=topic.version)
-        TOPIC_SETTINGS.write(changes, request)
         if source.partitions > len(topic.partitions):
             request.partitions = source.partitions
+        else:
+            TOPIC_SETTINGS.write(changes, request)
         if changes or request.partitions:
             await self.write(lambda node: node.admin.AlterTopic, request)
 

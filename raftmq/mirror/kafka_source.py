@@ -127,7 +127,7 @@ class KafkaSource:
         async def offsets(spec: Any) -> dict[int, int]:
             wanted = {TopicPartition(topic.name, number): spec for number in partitions}
             futures = self._admin.list_offsets(
-                wanted, isolation_level=IsolationLevel.READ_COMMITTED, request_timeout=TIMEOUT_S
+                wanted, isolation_level=IsolationLevel.READ_UNCOMMITTED, request_timeout=TIMEOUT_S
             )
             return {key.partition: found.offset for key, found in (await _results(futures)).items()}
 

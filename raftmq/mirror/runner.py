@@ -230,6 +230,8 @@ class Mirror:
     # -- reports -----------------------------------------------------------------------------------------------------
 
     async def _report(self, mirrored: MirroredTopic) -> None:
+        if len(mirrored.copiers) < mirrored.source.partitions:
+            return  # a report would let a promotion conclude that everything is copied
         numbers: Collection[int] = range(len(mirrored.copiers))
         positions = await self._source.queue_positions(mirrored.source)
         bounds = await self._source.bounds(mirrored.source, numbers)

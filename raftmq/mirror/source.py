@@ -61,7 +61,8 @@ class SourceTopic:
 class Bounds(NamedTuple):
     start: int
     end: int
-    """The last stable offset: the end of the records that are not in an open transaction."""
+    """The high watermark. Committed records behind an open transaction cannot be read yet, but they count as lag, so
+    that a promotion waits for them."""
 
 
 @dataclass(slots=True)

@@ -107,11 +107,11 @@ class ReportSourceRequest(_message.Message):
     partition: _builtins.int
     """Required."""
     source_end_offset: _builtins.int
-    """The end of the source partition's committed records."""
+    """The high watermark of the source partition."""
     @_builtins.property
     def queue_positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueuePosition]:
         """Each of these queue groups restarts at its position, or at the end of the partition if that
-        comes first, unless it has already started there.
+        comes first, unless it has already started there or the position has left the log.
         """
 
     def __init__(

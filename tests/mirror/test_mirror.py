@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -23,6 +24,7 @@ from raftmq.mirror.promotion import describe_topics, wait_until_complete
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceTopic
+from raftmq.node.broker import broker_service
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
@@ -177,6 +179,71 @@ def test_a_queue_group_resumes_at_a_message_that_has_left_the_source_log() -> No
         received = await client.queues.receive(COPY, "work", wait_ms=1_000)
         assert [(message.offset, message.value) for message in received] == [(1, b"in flight"), (3, b"new")]
 
+    simulate(scenario)
+
+
+def test_a_report_keeps_a_scheduled_message_that_has_left_the_log_of_the_copy() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings()})
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"scheduled", deliver_after_ms=30_000)
+        await write(client, b"a", b"b")
+        async with mirroring(client):
+            await client.admin.delete_records(COPY, {0: 3})  # as its retention would
+        await Destination(client).promote(COPY)
+        await asyncio.sleep(30)
+        received = await client.queues.receive(COPY, "work", wait_ms=1_000)
+        assert [message.value for message in received] == [b"scheduled"]
+
+    simulate(scenario)
+
+
+def test_a_promotion_waits_for_committed_records_behind_an_open_transaction() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        async with mirroring(client), client.transaction("till") as transaction:
+            await transaction.send(TOPIC, b"open")
+            await asyncio.sleep(1)
+            await write(client, b"committed")
+            assert not await wait_until_complete(Destination(client), [COPY], 5)
+        assert await read(client, COPY) == [(0, b"open"), (1, b"committed")]
+
+    simulate(scenario)
+
+
+def test_a_rejected_setting_does_not_keep_new_partitions_from_being_added() -> None:
+    async def scenario(client: Client) -> None:
+        topic = await mirrored_topic(client, records_at(0))
+        await Destination(client).alter(topic, SourceTopic(COPY, "a test", 2, {"max_batch_bytes": 1}))
+        assert len((await client.admin.describe_topic(COPY)).partitions) == 2
+
+    simulate(scenario)
+
+
+def test_a_copy_that_lacks_partitions_is_never_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    alter = Destination.alter
+
+    async def beyond_the_limit(self: Destination, topic: TopicDescription, source: SourceTopic) -> None:
+        await alter(self, topic, replace(source, partitions=1_000_000))
+
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        async with mirroring(client):
+            monkeypatch.setattr(Destination, "alter", beyond_the_limit)
+            await client.admin.alter_topic(TOPIC, partitions=2)
+            assert not await wait_until_complete(Destination(client), [COPY], 5)
+            monkeypatch.undo()
+
+    simulate(scenario)
+
+
+def test_no_topic_is_created_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        with pytest.raises(MirrorError, match="does not support mirrored topics"):
+            await mirrored_topic(client, records_at(0))
+        assert not await client.admin.list_topics()
+
+    monkeypatch.setattr(broker_service, "API_LEVEL", 13)
     simulate(scenario)
 
 

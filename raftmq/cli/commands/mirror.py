@@ -275,8 +275,8 @@ def promote(
         if not (is_complete or force or dry_run):
             raise CommandError(
                 "nothing was promoted: no running mirror has confirmed that everything is copied",
-                hint="stop the source's producers and keep 'raftmq mirror run' running; if the source is lost, or an "
-                "earlier promotion was interrupted, use --force",
+                hint="stop the source's producers, end their open transactions, and keep 'raftmq mirror run' running; "
+                "if the source is lost, or an earlier promotion was interrupted, use --force",
             )
 
     async def apply() -> None:

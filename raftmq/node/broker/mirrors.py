@@ -114,6 +114,9 @@ class MirrorService:
 
         A seek is submitted in the same step that checks the fence. It therefore precedes everything that workers do
         after a promotion.
+
+        A group does not move forward to a position that has left the log. It may hold that message outside the log, for
+        example because it is scheduled, and a seek would discard it.
         """
         topic, group = self._partition(request)
         expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
@@ -124,7 +127,8 @@ class MirrorService:
             self._leader(group).admit()
             machine, state = queue.leader.machine, queue.state
             offset = Offset(max(machine.whole_from, min(position.offset, machine.next_offset)))
-            if state is None or state.start != offset:
+            is_in_log = position.offset >= machine.whole_from
+            if state is None or state.start > offset or (state.start < offset and is_in_log):
                 await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
         leader = self._leader(group)
         leader.admit()
