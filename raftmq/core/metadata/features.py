@@ -27,6 +27,7 @@ from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.events import (
     ClusterVersionRaised,
     Event,
+    MirrorSourceSet,
     NodeRegistered,
     PartitionsAdded,
     TopicAltered,
@@ -100,6 +101,7 @@ KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired p
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
 REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of ``records.batch.MIRRORED_VERSION``
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
 
@@ -122,6 +124,8 @@ def needed_for(event: Event) -> int:
         return POLICIES
     if isinstance(event, NodeRegistered) and event.parent:
         return PROCESSES
+    if isinstance(event, MirrorSourceSet):
+        return MIRRORS
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):

@@ -158,6 +158,7 @@ class MetadataTopicRow(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -165,6 +166,7 @@ class MetadataTopicRow(_message.Message):
     """A serialized TopicAltered in which only the settings are set."""
     version: _builtins.int
     kind: _builtins.int
+    mirror_source: _builtins.str
     @_builtins.property
     def policy(self) -> _storage_pb2.AppliedPolicy:
         """Unset if no policy applies."""
@@ -179,10 +181,11 @@ class MetadataTopicRow(_message.Message):
         version: _builtins.int = ...,
         kind: _builtins.int = ...,
         policy: _storage_pb2.AppliedPolicy | None = ...,
+        mirror_source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "policy", b"policy", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

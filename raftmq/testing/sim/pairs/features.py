@@ -78,6 +78,7 @@ RECREATION = Feature("delete and recreate", ("records in deleted topics",))
 REPLICA_MOVES = Feature("replica moves", ("replicas of the topic moved",))
 BACKUP = Feature("backup and restore", ("records restored",))
 POLICIES = Feature("policies", ("partitions that follow a policy",), needs_one_of=QUEUE_GROUPS)
+MIRROR = Feature("mirror", ("records mirrored",))
 
 FEATURES = (
     COMPACT,
@@ -95,6 +96,7 @@ FEATURES = (
     REPLICA_MOVES,
     BACKUP,
     POLICIES,
+    MIRROR,
 )
 
 Pair = tuple[Feature, Feature]
