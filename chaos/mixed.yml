@@ -1,6 +1,7 @@
 # Run it for as long as you like: raftmq chaos run mixed --duration 2h
+# To test real upgrades, add --previous-release with the raftmq executable of the last release.
 name: mixed
-shows: All four protocols, transactions and compaction work together under random faults and node operations, and resource usage levels off.
+shows: All four protocols, transactions and compaction work together under random faults, upgrades and node operations, and resource usage levels off.
 duration: 10m
 settle: 15s
 cluster: {nodes: 4, partitions: 1}
@@ -15,7 +16,12 @@ workloads:
   - {workload: latest}
 one_at_a_time: true
 faults:
-  # Nodes 3 and 4 are never killed, so that a leak has the whole run to show.
+  - {fault: upgrade, nodes: [1, 3], at: 10s}
+  - {fault: upgrade, nodes: [2, 4], at: 55s}
+  - {fault: upgrade, to: previous, at: 100s}
+  - {fault: upgrade, raise_version: true, at: 160s}
+  # After the upgrades, nodes 3 and 4 are never restarted, so that a leak has the rest of the run to show.
+  - {fault: rolling-restart, nodes: [1, 2], repeat: {begin: 170s, end: 10m, lasts: [1s, 2s], pause: [4m, 8m]}}
   - {fault: kill, target: 1, repeat: {begin: 5s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
   - {fault: pause, target: leader, repeat: {begin: 20s, end: 10m, lasts: [2s, 6s], pause: [1m, 2m]}}
   - {fault: cut, shape: isolate, target: leader, repeat: {begin: 35s, end: 10m, lasts: [3s, 8s], pause: [1m, 2m]}}
@@ -24,5 +30,5 @@ faults:
   - {fault: pause, target: coordinator, repeat: {begin: 80s, end: 10m, lasts: [2s, 6s], pause: [1m, 3m]}}
   - {fault: drain-node, target: random, repeat: {begin: 95s, end: 10m, lasts: [5s, 10s], pause: [3m, 6m]}}
 also: [growth]
-minimum: {faults: 5}
+minimum: {faults: 5, repeats_fired: 0.75}
 bounds: {leader_s: 15s, acknowledged_s: 30s}

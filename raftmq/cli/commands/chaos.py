@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
 import re
 import shutil
@@ -143,6 +144,14 @@ def run_experiment(
         ),
     ] = None,
     tls: Annotated[bool, typer.Option("--tls", help="Run on a secured cluster, with TLS and ACLs.")] = False,
+    previous_release: Annotated[
+        Path | None,
+        typer.Option(
+            "--previous-release",
+            metavar="FILE",
+            help="The raftmq executable of an earlier release. Nodes run it until an 'upgrade' fault.",
+        ),
+    ] = None,
     keep_data: Annotated[
         bool, typer.Option("--keep-data", help="Keep the nodes' data directories even after a PASS.")
     ] = False,
@@ -158,7 +167,9 @@ def run_experiment(
         if folder.exists():
             raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
         view = View(output.notices, f"{plan.name}: {plan.shows}")
-        settings = Settings(folder, chosen, sys.executable, LocalCluster)
+        settings = Settings(
+            folder, chosen, sys.executable, LocalCluster, previous_release=_release(previous_release, plan)
+        )
         try:
             with view.shown():
                 found, events = await engine.run(plan, settings, view)
@@ -209,6 +220,19 @@ def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) 
                 fault["repeat"]["end"] = duration
         plan = experiment.changed(plan, {"duration": duration, "faults": faults})
     return plan
+
+
+def _release(executable: Path | None, plan: Experiment) -> Path | None:
+    """Validate ``--previous-release``, and return its absolute path."""
+    if executable is None:
+        return None
+    if not (executable.is_file() and os.access(executable, os.X_OK)):
+        raise CommandError(f"--previous-release must be an executable file, not '{executable}'", code=ExitCode.USAGE)
+    if not any(fault.fault == "upgrade" for fault in plan.faults):
+        raise CommandError(
+            f"--previous-release must be used with an 'upgrade' fault, and {plan.name} has none", code=ExitCode.USAGE
+        )
+    return executable.absolute()
 
 
 def _drop_data(folder: Path, plan: Experiment) -> None:

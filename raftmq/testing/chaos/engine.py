@@ -295,6 +295,7 @@ class _Run:
             "healed_s": now_s,
             "fired": False,
             "role": plan.role if isinstance(plan, Targeted) else None,
+            "repeat_of": None if plan.repeat is None else self.experiment.faults.index(plan),
             "violation": "",
             "evidence": {},
         }

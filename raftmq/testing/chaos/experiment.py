@@ -366,6 +366,11 @@ class Minimum(Model):
     """The minimum number of records sent while a fault was active."""
     faults: Annotated[int, Field(ge=0)] = 1
     """The minimum number of faults that took effect."""
+    repeats_fired: Annotated[float, Field(gt=0, le=1)] = 1.0
+    """The minimum share of the occurrences of each repeating fault that took effect and hit their role.
+
+    The other occurrences are reported as misses, and do not count. A fault that occurs once must always take effect.
+    """
 
 
 class BoundsPlan(Model):

@@ -101,11 +101,40 @@ class Pause(Targeted):
     """The node or nodes to hit, by role or by node id."""
 
 
-class RollingRestart(Timed):
+class Rolling(Timed):
+    """A fault that restarts nodes one at a time."""
+
+    nodes: Annotated[tuple[Annotated[int, Field(ge=1)], ...], Field(strict=False, min_length=1)] | None = None
+    """The ids of the nodes to restart, in order. The default is all nodes."""
+
+    def fewest_nodes(self, replicas: int) -> int:
+        return max((2, *(self.nodes or ())))  # leadership needs another node to move to
+
+
+class RollingRestart(Rolling):
     """Stops each node in turn with SIGTERM, waits for it to exit, and restarts it."""
 
     fault: Literal["rolling-restart"]
-    fewest = 2  # leadership needs another node to move to
+
+
+class Upgrade(Rolling):
+    """Restarts each node in turn with another release.
+
+    The cluster starts with the release that ``--previous-release`` names. Without that option, the nodes only restart.
+    Faults that are injected inside a process, such as disk errors, have no effect on the previous release.
+    """
+
+    fault: Literal["upgrade"]
+    to: Literal["current", "previous"] = "current"
+    """The release that the nodes run afterwards."""
+    raise_version: bool = False
+    """Whether to raise the cluster version afterwards, which rules out a downgrade."""
+
+    @model_validator(mode="after")
+    def _raises_only_after_upgrade(self) -> Self:
+        if self.raise_version and self.to == "previous":
+            raise ValueError("'raise_version' must not be set for a downgrade")
+        return self
 
 
 class Cut(Targeted):
@@ -463,6 +492,6 @@ class LeaderStorm(Timed):
 FaultPlan = Annotated[
     Kill | Pause | RollingRestart | Starve | Cut | Disturb | Messages | SyncError | SlowSync | ReadError | SlowRead
     | Die | DiskFull | PowerCut | ClockJump | ClockRate | Damage | Twin | LeaderStorm | SlowConsumers | Outlive
-    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication,
+    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication | Upgrade,
     Field(discriminator="fault"),
 ]  # fmt: skip

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from raftmq.testing.chaos.observer import Observer
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, Roles
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.topology import Topology
+from raftmq.testing.chaos.topology import Launcher, Topology
 from raftmq.testing.chaos.workers import WorkerProcesses
 from raftmq.testing.history.launcher import Processes
 
@@ -54,6 +54,7 @@ class RunContext:
     folder: Path
     topology: Topology
     processes: Processes
+    launcher: Launcher
     observer: Observer
     roles: Roles
     admin: Client
@@ -76,6 +77,10 @@ class RunContext:
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         return self.topology.nodes
+
+    def nodes_among(self, ids: Sequence[int] | None) -> tuple[NodeId, ...]:
+        """Return the nodes with these ids, or all nodes for None."""
+        return self.nodes if ids is None else tuple(map(NodeId, ids))
 
     def data_directory(self, node: int) -> Path:
         return self.topology.config.node(node).data_directory

@@ -9,6 +9,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import yaml
+
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.testing.chaos import faults, shim, topology, workloads
@@ -41,6 +43,8 @@ class Settings:
     launch: Launch
     for_applications: bool = False
     """Whether the nodes serve all protocols even if the experiment has no application."""
+    previous_release: Path | None = None
+    """The ``raftmq`` executable with which the nodes start, for experiments that upgrade them."""
 
 
 async def start_cluster(
@@ -92,10 +96,13 @@ async def _arena(
 ) -> AsyncIterator[RunContext]:
     """Yield a started and stable cluster with its proxies and tools, and always shut it down afterwards."""
     folder = settings.folder
-    launcher = Launcher(folder / "launch", settings.python)
+    launcher = Launcher(folder / "launch", settings.python, settings.previous_release)
     shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
     config_file = folder / "cluster.yml"
-    config_file.write_text(dump(built.config))
+    if settings.previous_release is None:
+        config_file.write_text(dump(built.config))
+    else:  # an earlier release rejects keys that were added since, so defaults are left out
+        config_file.write_text(yaml.safe_dump(built.config.model_dump(exclude_defaults=True)))
     processes = settings.launch(built.config, config_file=config_file, python=str(launcher.path))
     ports = {NodeId(node.id): node.client_port for node in built.config.nodes}
     async with AsyncExitStack() as stack:
@@ -117,6 +124,7 @@ async def _arena(
             folder=folder,
             topology=built,
             processes=processes,
+            launcher=launcher,
             observer=view.observer,
             roles=Roles(processes, view.observer),
             admin=admin,
@@ -153,5 +161,6 @@ def _attach(
     if any(issubclass(kind, Layered) for kind in kinds):
         layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
     for node in nodes:
+        launcher.select_release(node, previous=True)
         launcher.set(node, [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment])
     return shims, layers

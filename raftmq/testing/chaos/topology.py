@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Sequence
 from itertools import permutations, product
 from pathlib import Path
@@ -162,6 +163,7 @@ _LAUNCHER = """\
 here=$(dirname "$0")
 # The user's overrides could point the node at ports or data that are not the experiment's.
 unset $(env | sed -n 's/^\\({prefix}[A-Za-z0-9_]*\\)=.*/\\1/p') _
+[ -e "$here/$5.previous" ] && shift 2 && exec {previous} "$@"
 [ -e "$here/$5.env" ] && . "$here/$5.env"
 exec "{python}" "$@"
 """
@@ -170,15 +172,26 @@ exec "{python}" "$@"
 class Launcher:
     """A shell script that stands in for the Python interpreter of the nodes.
 
-    It first runs the node's own shell lines, which preload the fault library or install the fault wrappers.
+    It first runs the node's own shell lines, which preload the fault library or install the fault wrappers. A node
+    can run `previous_release` instead, which is the ``raftmq`` executable of an earlier release.
     """
 
-    def __init__(self, directory: Path, python: str) -> None:
+    def __init__(self, directory: Path, python: str, previous_release: Path | None = None) -> None:
+        self.previous_release = previous_release
         self._directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "launch"
-        self.path.write_text(_LAUNCHER.format(python=python, prefix=OVERRIDE_PREFIX))
+        previous = shlex.quote(str(previous_release or ""))
+        self.path.write_text(_LAUNCHER.format(python=python, previous=previous, prefix=OVERRIDE_PREFIX))
         self.path.chmod(0o755)
+
+    def select_release(self, node: NodeId, *, previous: bool) -> None:
+        """Select the release that a node runs from its next start on. Without a previous release, it is this one."""
+        marker = self._directory / f"{node}.previous"
+        if previous and self.previous_release is not None:
+            marker.touch()
+        else:
+            marker.unlink(missing_ok=True)
 
     def set(self, node: NodeId, lines: Iterable[str]) -> None:
         """Set the shell lines that run before the node, from its next start on."""

@@ -1,7 +1,7 @@
 """Computes the verdict of a run from its history and its fault log.
 
 - PASS: every property that the experiment names was examined and holds, every fault fired and hit the role that it
-  targets, and there were enough operations.
+  targets, and there were enough operations. ``minimum.repeats_fired`` can allow a repeating fault some misses.
 - FAIL: a property is violated. The verdict includes the first violations.
 - INVALID: no violation was found, but the run proves nothing. A fault did not fire, there were too few operations, a
   property had nothing to examine, a bound was missed while the machine stalled, or the run was aborted.
@@ -155,8 +155,7 @@ def _shows_nothing(
 ) -> list[str]:
     reasons = [
         f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: {fault.get('error') or 'nothing shows it'}"
-        for fault in faults
-        if not fault["fired"]
+        for fault in _decisive_misses(faults, experiment.minimum.repeats_fired)
     ]
     minimum = experiment.minimum
     fired = sum(fault["fired"] for fault in faults)
@@ -171,6 +170,14 @@ def _shows_nothing(
     if unseen := [property_.name for property_ in judged if property_.wanted and not property_.examined]:
         reasons.append(f"there was nothing to examine for {', '.join(unseen)}")
     return reasons
+
+
+def _decisive_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
+    """Return the faults that did not fire, except occurrences of a repeating fault of which at least `share` did."""
+    occurred = Counter(fault.get("repeat_of") for fault in faults)
+    fired = Counter(fault.get("repeat_of") for fault in faults if fault["fired"])
+    proven = {plan for plan, count in occurred.items() if plan is not None and fired[plan] / count >= share}
+    return [fault for fault in faults if not fault["fired"] and fault.get("repeat_of") not in proven]
 
 
 def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any]:

@@ -129,6 +129,12 @@ class Idle:
     async def list_replicas(self, *_arguments: Any, **_named: Any) -> Any:
         return [SimpleNamespace(topic=TOPIC, partition=0, log_end_offset=5)]
 
+    async def describe(self, **_named: Any) -> Any:
+        return SimpleNamespace(version=SimpleNamespace(version=1))
+
+    async def raise_version(self, version: int, **_named: Any) -> None:
+        self._done.append("raise")
+
     async def drain_node(self, node: NodeId) -> Any:
         return SimpleNamespace(operation_id=1)
 
@@ -203,6 +209,7 @@ async def arena(
                 folder=folder,
                 topology=built,
                 processes=processes,
+                launcher=topology.Launcher(folder / "launch", "/bin/false"),
                 observer=observer,
                 roles=Roles(processes, observer),
                 admin=cast(Any, Idle(done)),

@@ -49,6 +49,8 @@ def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
         ["run", "no-such-experiment"],
         ["run", "{folder}/none.yml"],
         ["run", "kill-leader", "--duration", "2"],
+        ["run", "mixed", "--previous-release", "{folder}/raftmq"],
+        ["run", "kill-leader", "--previous-release", "/bin/sh"],
     ],
 )
 def test_wrong_usage_is_exit_code_2(tmp_path: Path, arguments: list[str]) -> None:

@@ -25,6 +25,7 @@ PROXIED: list[dict[str, Any]] = [
     {"fault": "kill"},
     {"fault": "pause"},
     {"fault": "rolling-restart"},
+    {"fault": "upgrade"},
     {"fault": "starve", "manner": "hogs", "hogs": 1},
     {"fault": "cut"},
     {"fault": "cut", "manner": "hold"},

@@ -45,6 +45,7 @@ class Nodes:
             folder=folder,
             topology=topology.build(ClusterPlan(nodes=4), folder, proxied=False),
             processes=cast(Any, self),
+            launcher=none,
             observer=none,
             roles=Roles(cast(Any, self), cast(Any, self)),
             admin=none,

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.fault_schema import RollingRestart
+from raftmq.testing.chaos.fault_schema import RollingRestart, Upgrade
 from raftmq.testing.chaos.faults.processes import RollingRestartFault, handed_over
+from raftmq.testing.chaos.faults.upgrade import UpgradeFault
+from raftmq.testing.chaos.topology import Launcher
 from tests.testing.chaos import fake_arena
 
 
@@ -97,3 +100,39 @@ async def test_a_node_that_fails_while_it_stops_does_what_it_must_not(tmp_path: 
     fired, violation = await restarted(tmp_path, status=3)
     assert not fired
     assert violation == "node 1 ended with status 3, node 2 ended with status 3, node 3 ended with status 3"
+
+
+def command_of(launcher: Launcher, node: int) -> str:
+    """Return the arguments that a launcher passes on, if both releases are ``echo``."""
+    arguments = [str(launcher.path), "-m", "raftmq", "serve", "--node", str(node)]
+    return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout.strip()
+
+
+async def upgraded(tmp_path: Path, launcher: Launcher, **plan: Any) -> UpgradeFault:
+    async with fake_arena.arena(tmp_path / "run") as (arena, done):
+        arena.processes, arena.launcher = Obedient(arena.topology.config, tmp_path, None, done), launcher
+        fault = UpgradeFault(Upgrade(fault="upgrade", at=1, **plan), arena)
+        await fault.inject()
+        return fault
+
+
+async def test_a_downgrade_starts_only_the_named_nodes_with_the_previous_release(tmp_path: Path) -> None:
+    previous = tmp_path / "it's $old"
+    previous.write_text('#!/bin/sh\necho previous "$@"\n')
+    previous.chmod(0o755)
+    launcher = Launcher(tmp_path, "/bin/echo", previous)
+    fault = await upgraded(tmp_path, launcher, to="previous", nodes=[2])
+    assert (fault.title, fault.proof.fired) == ("downgrade node 2", True)
+    assert [command_of(launcher, node) for node in (1, 2)] == ["-m raftmq serve --node 1", "previous serve --node 2"]
+
+
+async def test_an_upgrade_without_a_previous_release_says_that_it_only_restarts(tmp_path: Path) -> None:
+    launcher = Launcher(tmp_path, "/bin/echo")
+    fault = await upgraded(tmp_path, launcher, to="previous", nodes=[2])
+    assert fault.title == "restart node 2 with the same release (an upgrade needs --previous-release)"
+    assert command_of(launcher, 2) == "-m raftmq serve --node 2"
+
+
+async def test_an_upgrade_has_not_fired_if_the_cluster_version_did_not_rise(tmp_path: Path) -> None:
+    fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
+    assert not fault.proof.fired

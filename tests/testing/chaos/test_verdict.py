@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftmq.testing.chaos.experiment import Experiment, parse
 from raftmq.testing.chaos.verdict import (
     Level,
@@ -54,6 +56,20 @@ def test_a_fault_that_did_not_fire_makes_it_invalid() -> None:
     found = verdict(*good(), fired=False)
     assert found.level is Level.INVALID
     assert found.reasons[0] == "kill node 1, at 0.1 s, did not fire: nothing shows it"
+
+
+@pytest.mark.parametrize(
+    ("fired", "repeat_of", "level"),
+    [(3, 0, Level.PASS), (2, 0, Level.INVALID), (3, 1, Level.INVALID), (3, None, Level.INVALID)],
+)
+def test_a_repeating_fault_may_miss_if_enough_of_its_own_occurrences_fired(
+    fired: int, repeat_of: int | None, level: Level
+) -> None:
+    plan = parse(TEXT, source="x")
+    plan = plan.model_copy(update={"minimum": plan.minimum.model_copy(update={"repeats_fired": 0.75})})
+    faults = [FIRED | {"repeat_of": 0}] * fired + [FIRED | {"repeat_of": repeat_of, "fired": False}]
+    assert judge(plan, of(history(*good())), faults).level is level
+    assert judge(parse(TEXT, source="x"), of(history(*good())), faults).level is Level.INVALID
 
 
 def test_what_a_node_must_never_do_fails_it() -> None:

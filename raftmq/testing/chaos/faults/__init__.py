@@ -20,6 +20,7 @@ from raftmq.testing.chaos.faults import (
     messages,
     network,
     processes,
+    upgrade,
 )
 from raftmq.testing.chaos.faults.base import Fault
 
@@ -27,6 +28,7 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "kill": processes.KillFault,
     "pause": processes.PauseFault,
     "rolling-restart": processes.RollingRestartFault,
+    "upgrade": upgrade.UpgradeFault,
     "starve": processes.StarveFault,
     "cut": network.CutFault,
     "disturb": network.DisturbFault,

@@ -22,6 +22,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, until
+from raftmq.testing.history.launcher import Processes
 
 
 class KillFault(Fault[Kill]):
@@ -93,16 +94,17 @@ class RollingRestartFault(Fault[RollingRestart]):
     """Restarts the nodes one at a time with SIGTERM.
 
     The proof is that every process exits with status 0, that its log shows that it transferred its leaderships first,
-    and that at least one node was a leader.
+    and, if all nodes are restarted, that at least one was a leader.
     """
 
     words = "rolling restart"
 
     async def inject(self) -> None:
-        self.targets = self.arena.nodes
-        rounds = [await self._restart(node) for node in self.targets]
+        self.targets = self.arena.nodes_among(self.plan.nodes)
+        rounds = [await restart_gracefully(self.arena.processes, node) for node in self.targets]
         self.proof.evidence["rounds"] = rounds
-        self.proof.fired = sum(round_["led"] for round_ in rounds) > 0 and all(
+        has_led = self.plan.nodes is not None or any(round_["led"] for round_ in rounds)
+        self.proof.fired = has_led and all(
             round_["by_itself"] and round_["status"] == 0 and not round_["kept"] and round_["pid"] != round_["new_pid"]
             for round_ in rounds
         )
@@ -110,28 +112,29 @@ class RollingRestartFault(Fault[RollingRestart]):
         wrong = [f"node {round_['node']} ended with status {round_['status']}" for round_ in failed]
         self.proof.violation = ", ".join(wrong)
 
-    async def _restart(self, node: NodeId) -> dict[str, Any]:
-        processes = self.arena.processes
-        before = processes.pid(node)
-        by_itself = await processes.stop(node)
-        status = processes.exit_status(node)
-        led, kept = handed_over(processes.log_file(node).read_text(errors="replace"))
-        await processes.start(node)
-        # The checks report a cluster that does not settle in time.
-        with suppress(Exception):
-            await processes.wait_ready(timeout=READY_SECONDS)
-        return {
-            "node": node,
-            "pid": before,
-            "by_itself": by_itself,
-            "status": status,
-            "led": led,
-            "kept": kept,
-            "new_pid": processes.pid(node),
-        }
-
     async def heal(self) -> None:
         await self.start_ended()
+
+
+async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, Any]:
+    """Stop a node with SIGTERM, start it, and wait until it is ready. Returns the evidence of both processes."""
+    before = processes.pid(node)
+    by_itself = await processes.stop(node)
+    status = processes.exit_status(node)
+    led, kept = handed_over(processes.log_file(node).read_text(errors="replace"))
+    await processes.start(node)
+    # The checks report a cluster that does not settle in time.
+    with suppress(Exception):
+        await processes.wait_ready(timeout=READY_SECONDS)
+    return {
+        "node": node,
+        "pid": before,
+        "by_itself": by_itself,
+        "status": status,
+        "led": led,
+        "kept": kept,
+        "new_pid": processes.pid(node),
+    }
 
 
 def handed_over(log: str) -> tuple[int, int]:

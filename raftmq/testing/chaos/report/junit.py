@@ -38,8 +38,11 @@ def write(path: Path, verdict: Verdict) -> None:
         name = f"fault {fault['fault'] + 1}: {fault['name']}"
         if fault.get("violation"):
             add(name, "failure", fault["violation"])
-        else:
-            add(name, "" if fault["fired"] else "error", fault.get("error") or "The fault had no measurable effect.")
+        elif fault["fired"]:
+            add(name, "", "")
+        else:  # a run can pass although a repeating fault missed now and then
+            result = "skipped" if verdict.level is Level.PASS else "error"
+            add(name, result, fault.get("error") or "The fault had no measurable effect.")
     suite.set("tests", str(len(suite)))
     for attribute, result in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped")):
         suite.set(attribute, str(len(suite.findall(f"testcase/{result}"))))

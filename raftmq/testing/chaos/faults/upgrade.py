@@ -1,0 +1,56 @@
+"""Rolling upgrades and downgrades between an earlier release and this one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.testing.chaos.fault_schema import Upgrade
+from raftmq.testing.chaos.faults.base import Fault
+from raftmq.testing.chaos.faults.processes import restart_gracefully
+
+CALL_TIMEOUT_MS = 30_000
+
+
+class UpgradeFault(Fault[Upgrade]):
+    """Restarts nodes one at a time with another release, and optionally raises the cluster version.
+
+    The proof is that every old process exits with status 0, that every new one runs, and that the cluster then reports
+    the expected version. Without an earlier release the nodes restart with this one, and the title says so.
+    """
+
+    words = "{plan.to}"
+
+    @property
+    def title(self) -> str:
+        nodes = self.where or "all nodes"
+        if self.arena.launcher.previous_release is None:
+            return f"restart {nodes} with the same release (an upgrade needs --previous-release)"
+        verb = "upgrade" if self.plan.to == "current" else "downgrade"
+        return f"{verb} {nodes}" + (" and raise the cluster version" if self.plan.raise_version else "")
+
+    async def inject(self) -> None:
+        arena = self.arena
+        self.targets = arena.nodes_among(self.plan.nodes)
+        before = await self._cluster_version()
+        rounds: list[dict[str, Any]] = []
+        self.proof.evidence["rounds"] = rounds
+        for node in self.targets:
+            arena.launcher.select_release(node, previous=self.plan.to == "previous")
+            rounds.append(await restart_gracefully(arena.processes, node))
+            if rounds[-1]["new_pid"] is None:
+                self.proof.violation = f"node {node} exited after its restart with the {self.plan.to} release"
+                return  # an operator would not take down another node
+        if self.plan.raise_version:
+            await arena.admin.cluster.raise_version(CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
+        after = await self._cluster_version()
+        self.proof.evidence |= {"cluster_version_before": before, "cluster_version_after": after}
+        self.proof.fired = all(round_["by_itself"] and round_["status"] == 0 for round_ in rounds)
+        if self.plan.raise_version and after < CLUSTER_VERSION:
+            self.proof.fired = False
+
+    async def _cluster_version(self) -> int:
+        return (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version.version
+
+    async def heal(self) -> None:
+        await self.start_ended()
