@@ -13,8 +13,10 @@ import yaml
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.testing.chaos.verdict import Level
 from raftmq.testing.history.launcher import started
 from tests.integration.clusters import configuration, show_logs
+from tests.testing.chaos import short_runs
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -113,3 +115,13 @@ async def test_an_upgrade_and_a_downgrade_lose_nothing(tmp_path, released_python
             stored = [int(record.value) for record in orders if record.partition == partition]
             assert stored == list(range(partition, load.ordered, 3))
         assert sorted(int(record.value) for record in await read(client, "bills")) == list(range(load.ordered))
+
+
+async def test_a_chaos_experiment_upgrades_from_the_last_release(tmp_path, released_python):
+    executable = tmp_path / "released"
+    executable.write_text(f'#!/bin/sh\nexec "{released_python}" -m raftmq "$@"\n')
+    executable.chmod(0o755)
+    plan = short_runs.short("[{fault: upgrade, raise_version: true, at: 3}]")
+    _, verdict, _ = await short_runs.run(plan, tmp_path, executable)
+    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.faults[0]["evidence"]["cluster_version"] == [RELEASED_CLUSTER_VERSION, CLUSTER_VERSION]

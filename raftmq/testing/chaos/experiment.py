@@ -18,7 +18,16 @@ from raftmq.config.key_tree import suggestion
 from raftmq.config.reading import compose, parse_yaml
 from raftmq.testing.chaos.application.schema import ApplicationPlan
 from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
-from raftmq.testing.chaos.fault_schema import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
+from raftmq.testing.chaos.fault_schema import (
+    FaultPlan,
+    Model,
+    Rolling,
+    StrikeApplication,
+    StrikeWorkers,
+    Targeted,
+    Timed,
+    Upgrade,
+)
 from raftmq.testing.chaos.validation_errors import problems_of
 from raftmq.testing.history import properties
 
@@ -489,6 +498,8 @@ class Experiment(Model):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:
                 problems.append(f"faults[{i}].target: there is no node {target}")
+            if isinstance(plan, Rolling):
+                problems += [f"faults[{i}]{problem}" for problem in self._problems_of_restart(plan)]
             if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._has_coordinator:
                 problems.append(f"faults[{i}].target: no workload has a consumer group or transactions to coordinate")
             if isinstance(plan, Targeted) and self._lacks_topic(plan):
@@ -509,8 +520,7 @@ class Experiment(Model):
                 )
             if isinstance(plan, StrikeApplication):
                 problems += [f"faults[{i}]{problem}" for problem in self._problems_of(plan)]
-            begin = plan.at if plan.repeat is None else plan.repeat.begin
-            if begin is not None and begin >= self.duration:
+            if (begin := plan.first_s) >= self.duration:
                 problems.append(f"faults[{i}]: begins at {begin} s, after the end of the load at {self.duration} s")
         if problems:
             raise ValueError("\n".join(problems))
@@ -520,6 +530,13 @@ class Experiment(Model):
         """Return whether a role would refer to the built-in topic, although nothing uses it."""
         has_default = self.workloads or (self.application and self.application.queues)
         return plan.role in ("leader", "follower", "majority") and not plan.topic and not has_default
+
+    def _problems_of_restart(self, plan: Rolling) -> Iterable[str]:
+        yield from (f".nodes: there is no node {node}" for node in plan.nodes or () if node > self.cluster.nodes)
+        if isinstance(plan, Upgrade) and plan.to == "previous":
+            raises = [other.first_s for other in self.faults if isinstance(other, Upgrade) and other.raise_version]
+            if any(time <= plan.last_s for time in raises):
+                yield ": a downgrade must come before the upgrade that raises the cluster version"
 
     def _problems_of(self, plan: StrikeApplication) -> Iterable[str]:
         if self.application is None:

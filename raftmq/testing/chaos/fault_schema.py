@@ -60,6 +60,16 @@ class Timed(Model):
             raise ValueError("set either 'at' or 'repeat'")
         return self
 
+    @property
+    def first_s(self) -> float:
+        """The time of the first occurrence."""
+        return self.repeat.begin if self.repeat else self.at or 0.0
+
+    @property
+    def last_s(self) -> float:
+        """The latest time at which an occurrence may begin."""
+        return self.repeat.end if self.repeat else self.first_s
+
     fewest: ClassVar[int] = 1
 
     def fewest_nodes(self, replicas: int) -> int:
@@ -106,9 +116,7 @@ class Rolling(Timed):
 
     nodes: Annotated[tuple[Annotated[int, Field(ge=1)], ...], Field(strict=False, min_length=1)] | None = None
     """The ids of the nodes to restart, in order. The default is all nodes."""
-
-    def fewest_nodes(self, replicas: int) -> int:
-        return max((2, *(self.nodes or ())))  # leadership needs another node to move to
+    fewest = 2  # leadership needs another node to move to
 
 
 class RollingRestart(Rolling):

@@ -18,7 +18,7 @@ from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.workloads.base import Load, decode
+from raftmq.testing.chaos.workloads.base import Load, decode, is_caught_up
 from raftmq.testing.chaos.workloads.records import record
 from raftmq.testing.history.launcher import HOST
 from raftmq.testing.history.properties.records import TOGETHER, fingerprints
@@ -44,10 +44,7 @@ async def wait_consumed(arena: RunContext, load: Load) -> None:
     """Wait until every consumer has received all records. The history shows whether they did."""
 
     async def is_consumed() -> bool:
-        bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
-        return all(
-            p[partition.partition] >= partition.high_watermark for p in load.positions.values() for partition in bounds
-        )
+        return all([await is_caught_up(arena.admin, load.topic, position) for position in load.positions.values()])
 
     await _wait(is_consumed)
 

@@ -28,6 +28,8 @@ ASK_EVERY_S = 0.25
 METADATA_EVERY = 4
 """Every n-th poll also requests the cluster metadata."""
 CALL_TIMEOUT_MS = 1_000
+RETRY_TIMEOUT_MS = 8_000
+"""The timeout for a node that did not answer last time, so that a node which is merely slow is still observed."""
 
 
 @dataclass
@@ -81,8 +83,9 @@ class Observer:
         turn = 0
         while True:
             pid = self.pid(node)
+            timeout_ms = CALL_TIMEOUT_MS if self.answering[node] else RETRY_TIMEOUT_MS
             try:
-                replicas = await self.client.cluster.list_replicas(node, timeout_ms=CALL_TIMEOUT_MS)
+                replicas = await self.client.cluster.list_replicas(node, timeout_ms=timeout_ms)
             except RaftmqError:
                 self.answering[node] = False
                 self.led[node] = {}

@@ -130,7 +130,7 @@ class Idle:
         return [SimpleNamespace(topic=TOPIC, partition=0, log_end_offset=5)]
 
     async def describe(self, **_named: Any) -> Any:
-        return SimpleNamespace(version=SimpleNamespace(version=1))
+        return SimpleNamespace(version=SimpleNamespace(version=1, behind=()))
 
     async def raise_version(self, version: int, **_named: Any) -> None:
         self._done.append("raise")

@@ -35,11 +35,11 @@ def short(faults: str, duration: int = 10, *, acknowledged: int = 300, tls: bool
     return parse(text, source="short.yml")
 
 
-async def run(plan: Experiment, folder: Path) -> tuple[Path, Verdict, History]:
+async def run(plan: Experiment, folder: Path, previous_release: Path | None = None) -> tuple[Path, Verdict, History]:
     """The folder of the run that counts, its verdict and its events."""
     for attempt in range(1, ATTEMPTS + 1):
         place = folder / f"run{attempt}"
-        settings = Settings(place, 1, sys.executable, LocalCluster)
+        settings = Settings(place, 1, sys.executable, LocalCluster, previous_release=previous_release)
         verdict, events = await engine.run(plan, settings, View(Console(stderr=True), plan.name))
         if verdict.level is not Level.INVALID:
             break

@@ -34,6 +34,11 @@ def test_every_shipped_experiment_can_be_used(path: Path) -> None:
         ("faults: [{fault: kill}]", "faults[0]: set either 'at' or 'repeat'"),
         ("faults: [{fault: kill, at: 99, lasts: 1}]", "faults[0]: begins at 99.0 s, after the end of the load at 30 s"),
         ("faults: [{fault: kill, at: 1, target: 4}]", "faults[0].target: there is no node 4"),
+        ("faults: [{fault: upgrade, at: 1, nodes: [1, 4]}]", "faults[0].nodes: there is no node 4"),
+        (
+            "faults: [{fault: upgrade, at: 1, raise_version: true}, {fault: upgrade, at: 9, to: previous}]",
+            "faults[1]: a downgrade must come before",
+        ),
         (
             "faults: [{fault: die, at: 1, where: before-write}]",
             "faults[0]: where: 'before-write' needs the key 'write'",

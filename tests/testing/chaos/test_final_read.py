@@ -8,8 +8,11 @@ from typing import Any, cast
 
 import pytest
 
+from raftmq.client import Client
 from raftmq.testing.chaos import final_read
 from raftmq.testing.chaos.fault_targets import TOPIC
+from raftmq.testing.chaos.workloads.base import is_caught_up
+from raftmq.testing.sim import Cluster
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
 
@@ -35,3 +38,17 @@ async def test_the_read_follows_a_log_start_that_retention_advances(
         arena.admin = cast(Any, SimpleNamespace(list_offsets=list_offsets))
         assert await final_read._read_copy(arena, fake_arena.N1, TOPIC, bounds(50)) is not None
     assert asked == [100, 300]
+
+
+def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
+    async def ask(client: Client) -> list[bool]:
+        async with client:
+            async with client.transaction("writer") as transaction:
+                await transaction.send(TOPIC, b"1")
+            while (await client.list_offsets(TOPIC))[0].high_watermark < 2:
+                continue  # the marker follows the commit
+            return [await is_caught_up(client, TOPIC, {0: offset}) for offset in range(3)]
+
+    with Cluster(nodes=1, seed=1) as cluster:
+        cluster.create_topic(TOPIC, partitions=1)
+        assert cluster.run(ask(cluster.client())) == [False, True, True]

@@ -6,7 +6,9 @@ import contextlib
 import shutil
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from pydantic import TypeAdapter
@@ -151,6 +153,16 @@ async def test_nothing_is_shown_by_a_link_behind_which_nobody_answered_before(
         fault = of(plan, arena)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
+
+
+async def test_draining_an_empty_node_has_not_fired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with fake_arena.arena(tmp_path, nodes=4) as (arena, _):
+        monkeypatch.setattr(arena.admin, "list_replicas", AsyncMock(return_value=[]))
+        monkeypatch.setattr(arena.admin, "wait", AsyncMock(return_value=SimpleNamespace(state="done")))
+        fault = of({"fault": "drain-node", "target": 4}, arena)
+        await fault.inject()
+        assert fault.proof.evidence["drained"] == "done"
+        assert not fault.proof.fired
 
 
 async def test_a_process_that_is_gone_is_not_starved(tmp_path: Path) -> None:

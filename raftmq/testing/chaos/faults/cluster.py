@@ -167,17 +167,23 @@ class MoveReplicasFault(Fault[MoveReplicas]):
 
 
 class DrainNodeFault(Fault[DrainNode]):
-    """Drains a node, and undrains it when healed. The evidence gives the time at which each step finished."""
+    """Drains a node, and undrains it when healed. The proof is that it held replicas, and that they have moved away."""
 
     words = "drain {where}"
     means = "operations"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.choose()
-        drained = await self._done(await self.arena.admin.cluster.drain_node(node))
-        held = [r.topic for r in await self.arena.admin.cluster.list_replicas(node) if r.topic == TOPIC]
-        self.proof.evidence |= {"drained": drained, "replicas_left": len(held)}
-        self.proof.fired = drained == "done" and not held
+        cluster = self.arena.admin.cluster
+        partitions = (await self.arena.admin.admin.describe_topic(TOPIC)).partitions
+        holders = sorted({NodeId(node) for partition in partitions for node in partition.replicas})
+        # An undrained node stays empty, so a random choice among all nodes could drain nothing.
+        (node,) = self.targets = (self.arena.rng.choice(holders),) if self.plan.target == "random" else self.choose()
+        had = [r.topic for r in await cluster.list_replicas(node) if r.topic]
+        self.confirm_role()
+        drained = await self._done(await cluster.drain_node(node))
+        held = [r.topic for r in await cluster.list_replicas(node) if r.topic == TOPIC]
+        self.proof.evidence |= {"drained": drained, "replicas_before": len(had), "replicas_left": len(held)}
+        self.proof.fired = drained == "done" and bool(had) and not held
 
     async def heal(self) -> None:
         for node in self.targets:

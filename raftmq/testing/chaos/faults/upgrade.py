@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.client.types import ClusterVersion
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.testing.chaos.fault_schema import Upgrade
 from raftmq.testing.chaos.faults.base import Fault
@@ -15,11 +16,10 @@ CALL_TIMEOUT_MS = 30_000
 class UpgradeFault(Fault[Upgrade]):
     """Restarts nodes one at a time with another release, and optionally raises the cluster version.
 
-    The proof is that every old process exits with status 0, that every new one runs, and that the cluster then reports
-    the expected version. Without an earlier release the nodes restart with this one, and the title says so.
+    The proof is that every old process exits with status 0, that every new one runs, and that a raised cluster version
+    is then in use. The evidence lists the nodes that reported an older cluster version than the others. Without an
+    earlier release the nodes restart with this one, and the title says so.
     """
-
-    words = "{plan.to}"
 
     @property
     def title(self) -> str:
@@ -38,19 +38,21 @@ class UpgradeFault(Fault[Upgrade]):
         for node in self.targets:
             arena.launcher.select_release(node, previous=self.plan.to == "previous")
             rounds.append(await restart_gracefully(arena.processes, node))
+            if rounds[-1]["by_itself"] and rounds[-1]["status"]:
+                self.proof.violation = f"node {node} ended with status {rounds[-1]['status']}"
             if rounds[-1]["new_pid"] is None:
                 self.proof.violation = f"node {node} exited after its restart with the {self.plan.to} release"
                 return  # an operator would not take down another node
         if self.plan.raise_version:
             await arena.admin.cluster.raise_version(CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
         after = await self._cluster_version()
-        self.proof.evidence |= {"cluster_version_before": before, "cluster_version_after": after}
+        self.proof.evidence |= {"cluster_version": [before.version, after.version], "nodes_behind": list(after.behind)}
         self.proof.fired = all(round_["by_itself"] and round_["status"] == 0 for round_ in rounds)
-        if self.plan.raise_version and after < CLUSTER_VERSION:
+        if self.plan.raise_version and after.version < CLUSTER_VERSION:
             self.proof.fired = False
 
-    async def _cluster_version(self) -> int:
-        return (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version.version
+    async def _cluster_version(self) -> ClusterVersion:
+        return (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
 
     async def heal(self) -> None:
         await self.start_ended()

@@ -151,6 +151,22 @@ class Load:
         return False
 
 
+async def is_caught_up(client: Client, topic: str, positions: Mapping[int, int]) -> bool:
+    """Return whether a reader at these offsets has no record left to read. Raises RaftmqError.
+
+    A log that ends with transaction markers or aborted records leaves such a reader below the high watermark.
+    """
+    bounds = await client.list_offsets(topic)
+    ends = {b.partition: b.high_watermark for b in bounds if positions.get(b.partition, 0) < b.high_watermark}
+    if not ends:
+        return True
+    start = {partition: positions.get(partition, 0) for partition in ends}
+    async with client.consumer(topic, partitions=list(ends), start=start, until=ends, on_trimmed="earliest") as rest:
+        async for _ in rest.batches():
+            return False
+    return True
+
+
 def outcome_of(error: BaseException) -> str:
     """Map an error to ``fail`` if the operation was certainly not applied, or else to ``info`` (outcome unknown).
 

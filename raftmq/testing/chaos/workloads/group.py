@@ -18,7 +18,7 @@ from raftmq.client._consume.membership import CoordinatorCalls, Partition
 from raftmq.client.groups import CommittedOffset
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
 from raftmq.testing.chaos.experiment import ConsumerGroup
-from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.chaos.workloads.base import Load, is_caught_up
 from raftmq.v1 import groups_pb2
 
 ASK_EVERY_S = 0.3
@@ -83,9 +83,9 @@ class CommittedOffsets:
 
     async def _is_drained(self, client: Client) -> bool:
         """Whether all records are committed. Raises RaftmqError."""
-        committed = {key: committed.offset for key, committed in (await client.groups.committed(self.name)).items()}
-        bounds = await client.list_offsets(self.load.topic)
-        return all(committed.get((self.load.topic, b.partition), 0) >= b.high_watermark for b in bounds)
+        committed = await client.groups.committed(self.name)
+        offsets = {partition: found.offset for (_, partition), found in committed.items()}
+        return await is_caught_up(client, self.load.topic, offsets)
 
     async def _read_out(self, client: Client) -> None:
         await self._ask(client, READ_TIMEOUT_MS)
