@@ -10,7 +10,7 @@ workloads:
   - {workload: transactions, users: 1, rate: 4, records: 2}
   - {workload: kafka, producers: 1, rate: 5}
   - {workload: amqp, publishers: 1, consumers: 2, rate: 5}
-  - {workload: sqs, senders: 1, workers: 5, rate: 2}
+  - {workload: sqs, senders: 1, workers: 10, rate: 2}
   - {workload: newest, rate: 10}
   - {workload: consume}
   - {workload: latest}

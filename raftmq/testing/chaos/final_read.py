@@ -26,6 +26,8 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 QUIET_SECONDS = 60.0
 DONE_SECONDS = 60.0
+CATCH_UP_SHARE = 0.125
+"""The share of the run's length that readers get on top of DONE_SECONDS, because a backlog grows with the run."""
 METADATA_SECONDS = 30.0
 COPY_SECONDS = 30.0
 READ_TIMEOUT_MS = 60_000
@@ -37,7 +39,7 @@ async def wait_drained(arena: RunContext, load: Load) -> None:
     async def is_drained() -> bool:
         return all([await ask(arena.admin) for ask in load.is_drained])
 
-    await _wait(is_drained)
+    await _wait(is_drained, _catch_up_seconds(load))
 
 
 async def wait_consumed(arena: RunContext, load: Load) -> None:
@@ -46,10 +48,14 @@ async def wait_consumed(arena: RunContext, load: Load) -> None:
     async def is_consumed() -> bool:
         return all([await is_caught_up(arena.admin, load.topic, position) for position in load.positions.values()])
 
-    await _wait(is_consumed)
+    await _wait(is_consumed, _catch_up_seconds(load))
 
 
-async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float = DONE_SECONDS) -> bool:
+def _catch_up_seconds(load: Load) -> float:
+    return DONE_SECONDS + CATCH_UP_SHARE * load.recorder.now_us / 1e6
+
+
+async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
     """Poll until `is_done` returns true. Returns False on timeout."""
     deadline = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < deadline:

@@ -52,3 +52,15 @@ def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
     with Cluster(nodes=1, seed=1) as cluster:
         cluster.create_topic(TOPIC, partitions=1)
         assert cluster.run(ask(cluster.client())) == [False, True, True]
+
+
+async def test_workers_get_time_for_the_backlog_of_a_long_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [False, True]
+
+    async def is_drained(_client: Client) -> bool:
+        return answers.pop(0)
+
+    monkeypatch.setattr(final_read, "DONE_SECONDS", 0)
+    load = SimpleNamespace(is_drained=[is_drained], recorder=SimpleNamespace(now_us=7200 * 10**6))
+    await final_read.wait_drained(cast(Any, SimpleNamespace(admin=None)), cast(Any, load))
+    assert not answers

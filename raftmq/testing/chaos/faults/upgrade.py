@@ -7,7 +7,7 @@ from typing import Any
 from raftmq.client.types import ClusterVersion
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.testing.chaos.fault_schema import Upgrade
-from raftmq.testing.chaos.faults.base import Fault
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.faults.processes import restart_gracefully
 
 CALL_TIMEOUT_MS = 30_000
@@ -52,7 +52,10 @@ class UpgradeFault(Fault[Upgrade]):
             self.proof.fired = False
 
     async def _cluster_version(self) -> ClusterVersion:
-        return (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
+        version = (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
+        if version is None:
+            raise NotAsPlanned("the previous release must report its cluster version, and this one is too old")
+        return version
 
     async def heal(self) -> None:
         await self.start_ended()

@@ -209,7 +209,7 @@ class _Member:
         from confluent_kafka import KafkaException, TopicPartition
 
         load = self.load
-        if self.op is not None or self.read == self.committed:
+        if self.op is not None or not self.read or self.read == self.committed:
             return
         offsets = dict(self.read)
         self.op = op = load.recorder.invoke(
