@@ -6,6 +6,7 @@ It also reads from each replica directly, so that replicas are compared by their
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 
@@ -18,7 +19,7 @@ from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.workloads.base import Load, decode, is_caught_up
+from raftmq.testing.chaos.workloads.base import Load, decode, lag_of
 from raftmq.testing.chaos.workloads.records import record
 from raftmq.testing.history.launcher import HOST
 from raftmq.testing.history.properties.records import TOGETHER, fingerprints
@@ -26,8 +27,7 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 QUIET_SECONDS = 60.0
 DONE_SECONDS = 60.0
-CATCH_UP_SHARE = 0.125
-"""The share of the run's length that readers get on top of DONE_SECONDS, because a backlog grows with the run."""
+"""How long workers and consumers may go without reducing their backlog before the final read begins."""
 METADATA_SECONDS = 30.0
 COPY_SECONDS = 30.0
 READ_TIMEOUT_MS = 60_000
@@ -36,23 +36,35 @@ READ_TIMEOUT_MS = 60_000
 async def wait_drained(arena: RunContext, load: Load) -> None:
     """Wait until the queue and group workloads have no work left. The history shows whether they finished."""
 
-    async def is_drained() -> bool:
-        return all([await ask(arena.admin) for ask in load.is_drained])
+    async def backlog() -> int:
+        return sum([await ask(arena.admin) for ask in load.backlogs])
 
-    await _wait(is_drained, _catch_up_seconds(load))
+    await _wait_while_shrinking(backlog)
 
 
 async def wait_consumed(arena: RunContext, load: Load) -> None:
     """Wait until every consumer has received all records. The history shows whether they did."""
 
-    async def is_consumed() -> bool:
-        return all([await is_caught_up(arena.admin, load.topic, position) for position in load.positions.values()])
+    async def backlog() -> int:
+        return sum([await lag_of(arena.admin, load.topic, offsets) for offsets in load.positions.values()])
 
-    await _wait(is_consumed, _catch_up_seconds(load))
+    await _wait_while_shrinking(backlog)
 
 
-def _catch_up_seconds(load: Load) -> float:
-    return DONE_SECONDS + CATCH_UP_SHARE * load.recorder.now_us / 1e6
+async def _wait_while_shrinking(backlog: Callable[[], Awaitable[int]]) -> None:
+    """Wait until a backlog is empty, or has not reached a new low for DONE_SECONDS.
+
+    A fixed limit would cut off workers that are merely slow, after a long run or on a busy machine.
+    """
+    lowest = math.inf
+
+    async def has_shrunk() -> bool:
+        nonlocal lowest
+        before, lowest = lowest, min(lowest, await backlog())
+        return lowest < before
+
+    while await _wait(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
+        await asyncio.sleep(AGAIN_S)
 
 
 async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:

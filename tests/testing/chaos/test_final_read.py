@@ -11,7 +11,7 @@ import pytest
 from raftmq.client import Client
 from raftmq.testing.chaos import final_read
 from raftmq.testing.chaos.fault_targets import TOPIC
-from raftmq.testing.chaos.workloads.base import is_caught_up
+from raftmq.testing.chaos.workloads.base import lag_of
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
@@ -41,26 +41,33 @@ async def test_the_read_follows_a_log_start_that_retention_advances(
 
 
 def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
-    async def ask(client: Client) -> list[bool]:
+    async def ask(client: Client) -> list[int]:
         async with client:
             async with client.transaction("writer") as transaction:
                 await transaction.send(TOPIC, b"1")
             while (await client.list_offsets(TOPIC))[0].high_watermark < 2:
                 continue  # the marker follows the commit
-            return [await is_caught_up(client, TOPIC, {0: offset}) for offset in range(3)]
+            return [await lag_of(client, TOPIC, {0: offset}) for offset in range(3)]
 
     with Cluster(nodes=1, seed=1) as cluster:
         cluster.create_topic(TOPIC, partitions=1)
-        assert cluster.run(ask(cluster.client())) == [False, True, True]
+        assert cluster.run(ask(cluster.client())) == [2, 0, 0]
 
 
-async def test_workers_get_time_for_the_backlog_of_a_long_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = [False, True]
+@pytest.mark.parametrize(("backlogs", "left"), [([9, 5, 1, 0, 7], [7]), ([9, 5, 6, 0], [0])])
+async def test_workers_get_time_for_as_long_as_their_backlog_shrinks(
+    monkeypatch: pytest.MonkeyPatch, backlogs: list[int], left: list[int]
+) -> None:
+    remaining = list(backlogs)
 
-    async def is_drained(_client: Client) -> bool:
-        return answers.pop(0)
+    async def backlog(_client: Client) -> int:
+        return remaining.pop(0)
 
-    monkeypatch.setattr(final_read, "DONE_SECONDS", 0)
-    load = SimpleNamespace(is_drained=[is_drained], recorder=SimpleNamespace(now_us=7200 * 10**6))
+    async def time_out_after_one_attempt(is_done: Any, _seconds: float) -> bool:
+        return bool(await is_done())
+
+    monkeypatch.setattr(final_read, "_wait", time_out_after_one_attempt)
+    monkeypatch.setattr(final_read, "AGAIN_S", 0)
+    load = SimpleNamespace(backlogs=[backlog])
     await final_read.wait_drained(cast(Any, SimpleNamespace(admin=None)), cast(Any, load))
-    assert not answers
+    assert remaining == left

@@ -47,8 +47,8 @@ class Load:
     """The clients' certificate, or None for plaintext."""
     worker_processes: WorkerProcesses | None = None
     """The worker processes of the run. It is None inside a worker process."""
-    is_drained: list[Callable[[Client], Awaitable[bool]]] = field(default_factory=list)
-    """Checks of whether the workers have finished all work. They may raise RaftmqError."""
+    backlogs: list[Callable[[Client], Awaitable[int]]] = field(default_factory=list)
+    """Callbacks that count the messages which workers have yet to finish. They may raise RaftmqError."""
     last_readings: list[Callable[[Client], Awaitable[None]]] = field(default_factory=list)
     """Callbacks that record the final state once the cluster is idle. They may raise RaftmqError."""
 
@@ -71,7 +71,7 @@ class Load:
         self.endless.append(asyncio.create_task(work, name=name))
 
     def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Start a worker task that is cancelled once `is_drained` is true. Consumers outlive it to read its output."""
+        """Start a worker task that is cancelled once `backlogs` are empty. Consumers outlive it to read its output."""
         self.working.append(asyncio.create_task(work, name=name))
 
     async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
@@ -151,20 +151,20 @@ class Load:
         return False
 
 
-async def is_caught_up(client: Client, topic: str, positions: Mapping[int, int]) -> bool:
-    """Return whether a reader at these offsets has no record left to read. Raises RaftmqError.
+async def lag_of(client: Client, topic: str, positions: Mapping[int, int]) -> int:
+    """Return by how many offsets a reader at these positions is behind. Raises RaftmqError.
 
-    A log that ends with transaction markers or aborted records leaves such a reader below the high watermark.
+    The result is 0 if only transaction markers and aborted records are left, because the reader never receives those.
     """
     bounds = await client.list_offsets(topic)
     ends = {b.partition: b.high_watermark for b in bounds if positions.get(b.partition, 0) < b.high_watermark}
     if not ends:
-        return True
+        return 0
     start = {partition: positions.get(partition, 0) for partition in ends}
     async with client.consumer(topic, partitions=list(ends), start=start, until=ends, on_trimmed="earliest") as rest:
         async for _ in rest.batches():
-            return False
-    return True
+            return sum(ends.values()) - sum(start.values())
+    return 0
 
 
 def outcome_of(error: BaseException) -> str:

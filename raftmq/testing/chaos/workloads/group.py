@@ -18,7 +18,7 @@ from raftmq.client._consume.membership import CoordinatorCalls, Partition
 from raftmq.client.groups import CommittedOffset
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
 from raftmq.testing.chaos.experiment import ConsumerGroup
-from raftmq.testing.chaos.workloads.base import Load, is_caught_up
+from raftmq.testing.chaos.workloads.base import Load, lag_of
 from raftmq.v1 import groups_pb2
 
 ASK_EVERY_S = 0.3
@@ -65,7 +65,7 @@ class CommittedOffsets:
     def watch(self, task: str) -> None:
         """Poll in a task with this name, and once more at the end."""
         self.load.start(task, self._keep_asking())
-        self.load.is_drained.append(self._is_drained)
+        self.load.backlogs.append(self._backlog)
         self.load.last_readings.append(self._read_out)
 
     async def _keep_asking(self) -> None:
@@ -81,11 +81,11 @@ class CommittedOffsets:
             offsets = {self.load.partition_name(number): committed.offset for (_, number), committed in found.items()}
             answer |= {"group": self.name, "offsets": offsets}
 
-    async def _is_drained(self, client: Client) -> bool:
-        """Whether all records are committed. Raises RaftmqError."""
+    async def _backlog(self, client: Client) -> int:
+        """Return the lag of the committed offsets. Raises RaftmqError."""
         committed = await client.groups.committed(self.name)
         offsets = {partition: found.offset for (_, partition), found in committed.items()}
-        return await is_caught_up(client, self.load.topic, offsets)
+        return await lag_of(client, self.load.topic, offsets)
 
     async def _read_out(self, client: Client) -> None:
         await self._ask(client, READ_TIMEOUT_MS)

@@ -88,7 +88,7 @@ class WatchedQueue:
     def __init__(self, load: Load, name: str) -> None:
         self.load = load
         self.name = name
-        load.is_drained.append(self.is_drained)
+        load.backlogs.append(self.backlog)
         load.last_readings.append(self.read_out)
 
     async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
@@ -116,10 +116,10 @@ class WatchedQueue:
                 else:
                     return
 
-    async def is_drained(self, client: Client) -> bool:
-        """Return whether every remaining message is parked, so that workers have nothing to do. Raises RaftmqError."""
+    async def backlog(self, client: Client) -> int:
+        """Return the number of unfinished messages that are not parked. Raises RaftmqError."""
         _, counts = await client.queues.describe_group(self.load.topic, self.name)
-        return all(partition.backlog == partition.parked for partition in counts)
+        return sum(partition.backlog - partition.parked for partition in counts)
 
     async def read_out(self, client: Client) -> None:
         """Record the remaining messages and the group's counts. Raises RaftmqError if a request fails."""
