@@ -197,6 +197,8 @@ class _Connection:
             await self._write(ready)
 
     async def _write(self, ready: list[bytes]) -> None:
+        if self._writer.is_closing():  # uvloop would raise RuntimeError, which counts as a bug
+            raise ConnectionResetError("the client has disconnected")
         self._writer.write(ready[0] if len(ready) == 1 else b"".join(ready))
         ready.clear()
         await self._writer.drain()

@@ -103,7 +103,8 @@ class Connection(web.RequestHandler):
         try:
             if content.is_eof() and content.total_bytes <= SMALL_BYTES:
                 return content.read_nowait()
-            if request.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
+            is_waiting = request.headers.get("Expect", "").lower() == "100-continue"
+            if is_waiting and self.transport is not None and not self.transport.is_closing():
                 self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             return await self._read_slowly(request)
         except TimeoutError:

@@ -528,6 +528,8 @@ class History:
     partitions: Numbers = field(default_factory=Numbers)
     clients: Numbers = field(default_factory=Numbers)
     readers: Numbers = field(default_factory=Numbers)
+    at_least_once: set[int] = field(default_factory=set)
+    """The clients whose protocol allows a record to be stored twice, as a standard SQS queue does."""
     idempotent: set[int] = field(default_factory=set)
     """Clients whose retries never create duplicates."""
     fences: dict[int, tuple[str, int]] = field(default_factory=dict)
@@ -600,6 +602,11 @@ class History:
             else:
                 spans.append((injected, healed))
         return spans
+
+    def may_be_duplicated(self, value: int) -> bool:
+        """Return whether a value came from a client that is promised only at-least-once delivery."""
+        row = self.sent_row(value)
+        return row >= 0 and self.sends.client[row] in self.at_least_once
 
     def sent_row(self, value: int) -> int:
         """Return the row in ``sends`` with this value, or -1 if the value was not sent."""

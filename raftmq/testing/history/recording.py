@@ -66,7 +66,7 @@ The user's own application::
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
-time from which queues may deliver them.
+time from which queues may deliver them. A ``client`` line with ``"at_least_once": true`` allows duplicate records.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TextIO
@@ -292,6 +293,8 @@ class Reader:
         client = self.history.clients.of(event["client"])
         if event.get("idempotent"):
             self.history.idempotent.add(client)
+        if event.get("at_least_once"):
+            self.history.at_least_once.add(client)
         if "producer" in event:
             self.history.fences[client] = (event["producer"], event["epoch"])
 
@@ -466,16 +469,28 @@ class _QueueReader:
     def place(self, history: History) -> None:
         """Assign offsets from the final read to the messages that are identified by value.
 
-        A message that is not in the log gets a unique negative offset.
+        A message that is not in the log gets a unique negative offset. Workers cannot tell the copies of a duplicated
+        record apart, so an acknowledgement of one counts for each, with an unknown outcome.
         """
-        logs = history.final.values() if self._by_value else ()
-        offsets = {value: offset for log in logs for offset, value, _ in log.rows()}
+        offsets: dict[int, int] = {}
+        copies: dict[int, list[int]] = {}
+        for log in history.final.values() if self._by_value else ():
+            for offset, value, _ in log.rows():
+                if offsets.setdefault(value, offset) != offset and history.may_be_duplicated(value):
+                    copies.setdefault(value, [offsets[value]]).append(offset)
         for queue in self._by_value:
             queue.deliveries = [
-                one._replace(offset=offsets.get(one.offset, -2 - one.offset)) for one in queue.deliveries
+                one._replace(offset=offsets.get(one.offset, -2 - one.offset))
+                for one in queue.deliveries
+                if one.offset not in copies
             ]
+            ambiguous = [one for one in queue.settlements if one.offset in copies]
+            queue.settlements = [one for one in queue.settlements if one.offset not in copies]
             for settlement in queue.settlements:
                 settlement.offset = offsets.get(settlement.offset, -2 - settlement.offset)
+            queue.settlements += [
+                replace(one, offset=offset, outcome=Outcome.INFO) for one in ambiguous for offset in copies[one.offset]
+            ]
 
     def deliver(self, event: Mapping[str, Any]) -> None:
         self._queues[event["queue"]].deliveries.append(

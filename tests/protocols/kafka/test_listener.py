@@ -10,10 +10,11 @@ from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import structlog
+import uvloop
 
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.tls.node import PLAIN_TEXT
@@ -220,3 +221,36 @@ def test_the_lists_of_a_request_have_a_most_of_items() -> None:
     offsets = struct.pack(">i", 100) + topic * 100
     with pytest.raises(Malformed, match="more than"):
         APIS[ApiKey.DELETE_RECORDS].read(0, offsets, 0)
+
+
+def test_a_response_to_a_closed_connection_is_not_logged_as_a_bug() -> None:
+    async def serve() -> None:
+        server = KafkaServer(
+            MagicMock(),
+            {},
+            max_request_bytes=MIB,
+            connections_max=1,
+            budget=MemoryBudget(0),
+            counts=CallCounts(),
+            check=AsyncMock(),
+        )
+        served: asyncio.Future[asyncio.Task[Any]] = asyncio.get_running_loop().create_future()
+
+        async def lose_connection(*_request: object) -> bytes:
+            (connection,) = server.connections
+            served.set_result(connection.task)
+            connection.abort()
+            await connection._writer.wait_closed()
+            return b"response"
+
+        server.request_handler = SimpleNamespace(handle=lose_connection)  # type: ignore[assignment]
+        listener = Listener(server, PLAIN_TEXT)
+        _, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
+        writer.write(request(1, b"client"))
+        await (await served)
+        writer.close()
+        await listener.close(0)
+
+    with structlog.testing.capture_logs() as logs, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(serve())
+    assert [line for line in logs if line["log_level"] == "error"] == []

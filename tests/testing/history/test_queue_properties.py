@@ -327,3 +327,14 @@ def test_messages_that_are_known_by_value_are_judged_as_others() -> None:
     assert "offset 1: value 11" in lost
     [again] = run("queue-no-redelivery", *by_value(deliver(10, 2, t=200, attempt=2, value=10))).violations
     assert "offset 0: ack under lease 1" in again
+
+
+@pytest.mark.parametrize("at_least_once", [True, False])
+def test_a_record_may_be_stored_twice_only_if_its_sender_is_promised_at_least_once(at_least_once: bool) -> None:
+    client = [{"t": 0, "f": "client", "client": "a", "at_least_once": at_least_once}]
+    told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
+    first = deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14)
+    second = deliver(10, 1, t=20, value=10), say(3, "ack", 10, 1, t=22, until=24)
+    parts = client, told, send(1, 10, t=1, until=2), final(10, 10), *first, *second, counts(done=2, acked=2)
+    assert violations("no-duplicate", *parts) == (0 if at_least_once else 1)
+    assert any(violations(name, *parts) for name in QUEUE_CHECKS) is not at_least_once

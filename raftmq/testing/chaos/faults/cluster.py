@@ -114,7 +114,8 @@ class LeaderStormFault(Fault[LeaderStorm]):
 # -- replicas that move ------------------------------------------------------------------------------------------------
 
 
-OPERATION_MS = 60_000
+OPERATION_MS = 600_000
+"""The time limit for a move or a drain, which copies logs that grow throughout a long run."""
 BACK_OFF_S = 0.5
 
 

@@ -120,7 +120,7 @@ class _Sender(_Program):
     async def run(self, is_made: asyncio.Event) -> None:
         await is_made.wait()
         recorder = self.load.recorder
-        recorder.write("client", client=self.name, idempotent=self.plan.fifo)
+        recorder.write("client", client=self.name, idempotent=self.plan.fifo, at_least_once=not self.plan.fifo)
         async for count in self.load.batches_due(self.plan.rate / self.plan.senders):
             if values := [recorder.new_value() for _ in range(min(count, BATCH_MAX))]:
                 await self._send(values)

@@ -68,7 +68,8 @@ def no_duplicate(history: History) -> Findings:
     """L2. A record is stored at most once, whichever producer sent it.
 
     An idempotent producer may retry freely, other producers never resend a record that may be stored, and a record that
-    failed with NOT_APPLIED is not stored. Exception: copies in a dead-letter topic.
+    failed with NOT_APPLIED is not stored. Exceptions: copies in a dead-letter topic, and messages sent to a
+    standard SQS queue, which delivers at least once.
     """
     found = Findings()
     # For each row of the sends: 0, or 1 + the offset at which the row's value was found first.
@@ -81,7 +82,7 @@ def no_duplicate(history: History) -> Findings:
             if row < 0:
                 continue  # a phantom, which `no_phantom` reports
             found.examined += 1
-            if first[row]:
+            if first[row] and not history.may_be_duplicated(value):
                 home = history.name(history.sends.partition[row])
                 found.add(
                     f"{history.value(value)} is at {home} offset {first[row] - 1} and at {history.name(partition)} "
