@@ -159,23 +159,20 @@ def _encode_terms(terms: dict[GroupId, Term], to: peer_pb2.LedSet) -> None:
 def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
     """Encode a message in place. A separately built message would be copied into its frame with all its entries."""
     message = item.message
-    head, name, fill = _head(type(message), message.source, message.target)
-    to.CopyFrom(head)
+    name, fill = _ENCODERS[type(message)]
+    to.CopyFrom(_head(name, message.source, message.target))
     to.group, to.term = item.group, message.term
     fill(message, getattr(to, name))
 
 
 @lru_cache(maxsize=1_024)
-def _head(
-    kind: type[Message], source: ReplicaId, target: ReplicaId
-) -> tuple[peer_pb2.RaftMessage, str, Callable[[Any, Any], None]]:
-    """Return a message of type `kind` with its addresses and an empty body, the name of the body, and its encoder."""
+def _head(body: str, source: ReplicaId, target: ReplicaId) -> peer_pb2.RaftMessage:
+    """Return a message with its addresses, and with the field `body` set but empty. It must not be changed."""
     head = peer_pb2.RaftMessage()
     head.source.node, head.source.store = source
     head.target.node, head.target.store = target
-    name, fill = _ENCODERS[kind]
-    getattr(head, name).SetInParent()  # a body of zeros is still a body
-    return head, name, fill
+    getattr(head, body).SetInParent()  # a body of zeros is still a body
+    return head
 
 
 def _fill_request_vote(message: RequestVote, to: peer_pb2.RequestVote) -> None:
@@ -370,7 +367,8 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
 
 def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMessage:
     """Decode a ``RaftMessage``. Frequent messages are typed ``Any``, so that their numbers need no casts."""
-    sender, receiver = wire.source, wire.target
+    sender, receiver, group, term = wire.source, wire.target, wire.group, wire.term
+    address = source, target, term
     if (sender.node, sender.store) != source:
         raise MalformedFrame(
             f"the message is from n{sender.node}/{sender.store:x}, but arrived on the stream of {source}"
@@ -380,10 +378,9 @@ def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMes
     name = wire.WhichOneof("body")
     if name is None:
         raise MalformedFrame("the Raft message has a missing or unknown body")
-    group, term = wire.group, wire.term
     if group > NUMBER_MAX or term > TERM_MAX:
         raise _too_large(("group", group, NUMBER_MAX), ("term", term, TERM_MAX))
-    return GroupMessage(group, _DECODERS[name]((source, target, term), getattr(wire, name)))
+    return GroupMessage(group, _DECODERS[name](address, getattr(wire, name)))
 
 
 _Address = tuple[ReplicaId, ReplicaId, Term]
