@@ -83,6 +83,19 @@ def test_a_changed_overflow_reaches_a_publisher_on_another_node(cluster: FrontEn
     cluster.run(scenario())
 
 
+def test_a_length_of_zero_with_reject_publish_lets_consumers_drain_the_queue(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.grpc() as client, cluster.amqp(1) as amqp:
+            await amqp.declare("closed")
+            await amqp.publish("closed", b"1", b"2", b"3")
+            await asyncio.sleep(SETTLE_S)
+            await client.policies.set("closed", "^closed$", {"max-length": 0, "overflow": "reject-publish"})
+            await asyncio.sleep(SETTLE_S)
+            assert await amqp.drain("closed") == [b"1", b"2", b"3"]
+
+    cluster.run(scenario())
+
+
 def test_a_policy_applies_to_sqs_and_grpc_queues_and_leaves_their_own_settings(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.sqs(2) as sqs:

@@ -96,13 +96,13 @@ def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
 def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
     """Apply a policy event. Queues and exchanges change only through later events: see ``policy_effects``."""
     prefix, known = VirtualHost(event.vhost).prefix, image.policies.get(event.key)
-    ranked = [policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known]
+    ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known)
     if isinstance(event, PolicySet):
-        policies, ranked = with_changes(image.policies, {event.key: event}), [*ranked, event]
+        policies, ranked = with_changes(image.policies, {event.key: event}), _ranked([*ranked, event])
     else:
         policies = without(image.policies, [event.key])
     index = image.ranked_policies
-    index = with_changes(index, {prefix: _ranked(ranked)}) if ranked else without(index, [prefix])
+    index = with_changes(index, {prefix: ranked}) if ranked else without(index, [prefix])
     return replace(image, policies=policies, ranked_policies=index)
 
 

@@ -153,6 +153,8 @@ def effective_arguments(arguments: Mapping[str, Any], definition: Definition) ->
     """Return the ``x-`` arguments that are in force for an AMQP queue."""
     own = {name.removeprefix("x-"): value for name, value in arguments.items()}
     given = {key: value for key, value in definition.items() if key in SUPPORTED_KEYS and key != ALTERNATE_EXCHANGE}
+    if given.get(DEAD_LETTER_EXCHANGE) == DEFAULT_EXCHANGE:
+        given[DEAD_LETTER_EXCHANGE] = ""
     merged = _merged(own, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
     return {f"x-{key}": value for key, value in merged.items()}
 
@@ -185,20 +187,21 @@ def _with_length_limits(
     own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
     limits = {key: definition[key] for key in ("max-length", "max-length-bytes") if key in definition}
+    overflow = definition.get(OVERFLOW, "drop-head")
+    if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
+        overflow = arguments["x-overflow"]
     settings = own
-    if 0 in limits.values() and arguments is not None:  # The AMQP listener enforces this limit with a TTL.
-        settings = replace(settings, message_ttl_ms=_lower(own.message_ttl_ms, AT_ONCE_MS))
-    elif 0 in limits.values():  # In the settings, 0 would mean no limit.
-        limits = {"max-length": 1}
+    if 0 in limits.values():  # In the settings, 0 would mean no limit.
+        if arguments is not None and overflow == "drop-head":  # The AMQP listener enforces it with a TTL.
+            settings = replace(settings, message_ttl_ms=_lower(own.message_ttl_ms, AT_ONCE_MS))
+        else:  # A queue that rejects publishers must keep the messages that it already has.
+            limits = {"max-length": 1}
     if records := limits.get("max-length"):
         settings = replace(settings, max_depth_records=_lower(own.max_depth_records, records))
     if (size := limits.get("max-length-bytes")) and _lower(own.max_depth_bytes, size) == size:
         settings = replace(settings, max_depth_bytes=size, depth_values_only=True)
     if not settings.depth or (own.depth and OVERFLOW not in definition):
         return settings
-    overflow = definition.get(OVERFLOW, "drop-head")
-    if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
-        overflow = arguments["x-overflow"]
     return replace(
         settings,
         overflow="drop_oldest" if overflow == "drop-head" else "reject",
@@ -209,13 +212,14 @@ def _with_length_limits(
 def _with_dead_letters(
     topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
-    key = definition.get(DEAD_LETTER_KEY, "")
-    if own.has_dead_letters:
+    key, exchange = definition.get(DEAD_LETTER_KEY, ""), definition.get(DEAD_LETTER_EXCHANGE)
+    parking = own if exchange is None else replace(own, at_end="park", at_expiry="park", at_overflow="park")
+    if own.has_dead_letters:  # The group's own destination wins, and also gets the messages that the policy removes.
         has_own_key = own.dead_letter_routing_key or "x-dead-letter-routing-key" in (arguments or ())
-        return own if has_own_key or own.dead_letter_topic else replace(own, dead_letter_routing_key=key)
-    if (exchange := definition.get(DEAD_LETTER_EXCHANGE)) is None:
+        return parking if has_own_key or own.dead_letter_topic else replace(parking, dead_letter_routing_key=key)
+    if exchange is None:
         return own
-    parking = replace(own, at_end="park", at_expiry="park", at_overflow="park", dead_letter_remove=True)
+    parking = replace(parking, dead_letter_remove=True)
     if exchange not in ("", DEFAULT_EXCHANGE) or arguments is not None:
         exchange = sibling_name(topic, exchange or DEFAULT_EXCHANGE)
         return replace(parking, dead_letter_exchange=exchange, dead_letter_routing_key=key)

@@ -23,7 +23,7 @@ from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, Exc
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.policies import matching
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
-from raftmq.core.metadata.shared_queues import AMQP, PROTOCOL_GROUPS, was_created_as_queue
+from raftmq.core.metadata.shared_queues import AMQP, PROTOCOL_GROUPS, keeps_topic
 
 
 def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
@@ -54,7 +54,7 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     if (policy := matching(image, prefix, name, kind)) is None:
         return None
     unused_ms = definitions.decode(policy.definition).get(definitions.EXPIRES)
-    if unused_ms and len(groups) == 1 and groups[0].name in PROTOCOL_GROUPS and was_created_as_queue(topic):
+    if unused_ms and groups[0].name in PROTOCOL_GROUPS and not keeps_topic(image, topic, groups[0].name):
         return replace(policy, unused_ms=unused_ms)
     return policy
 

@@ -90,15 +90,15 @@ class PolicyRollout:
 
     async def _apply(self, policies: RankedPolicies) -> None:
         leader, image = self._controller.controller(), self._controller.image
-        changed = set(changed_keys(self._applied, policies)) if leader == self._applied_by else None
+        changed = set(changed_keys(self._applied, policies) if leader == self._applied_by else policies)
         self._applied_by = None  # After a failure, some records have policies that may be changed back.
 
         def batches(records: Mapping[str, TopicRecord | ExchangeRecord]) -> Iterator[list[str]]:
+            # A policy that was set and deleted since the last rollout is not in `changed`, but a new queue may have it.
             names = sorted(
                 name
                 for name, record in records.items()
-                if (record.policy is not None or prefix_of(name) in policies)
-                and (changed is None or prefix_of(name) in changed)
+                if (prefix_of(name) in changed if prefix_of(name) in policies else record.policy is not None)
             )
             size = batch_size(policies)
             return (names[start : start + size] for start in range(0, len(names), size))

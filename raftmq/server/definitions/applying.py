@@ -48,22 +48,32 @@ class Result:
 async def apply_resources(
     call: Call, resources: Sequence[Resource], cluster_version: int, *, dry_run: bool = False
 ) -> list[Result]:
-    """Create the missing resources, and return a result for each resource. One failure does not stop the others.
+    """Create the missing resources, and return a result for each resource.
+
+    One failure does not stop the others, except that a policy is not created without those that precede it in its
+    virtual host. They have a higher priority, and may exempt queues from its limits.
 
     Raises RaftmqError if the cluster's resources cannot be listed.
     """
     inventory = await _inventory(call, resources)
     results, new_topics = [], set[object]()
+    missing_policies: dict[object, Result] = {}
     for resource in resources:
         result = _compare(resource, inventory)
         kind, name, *_ = resource.identity
-        if result.state is State.MISSING and not dry_run:
+        if result.state is State.MISSING and kind == "policy" and (first := missing_policies.get(name)):
+            result = Result(resource, first.state, f"{first.resource.title} must be created first")
+        elif result.state is State.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
+            result = Result(resource, State.DIFFERENT, conflict)
+        elif result.state is State.MISSING and not dry_run:
             if kind == "group" and name in new_topics:
                 result = Result(resource, State.CREATED)
             else:
                 result = await _create(call, resource, cluster_version)
             if kind == "topic" and result.state is State.CREATED:
                 new_topics.add(name)
+        if kind == "policy" and result.state in (State.FAILED, State.DIFFERENT) and resource.identity not in inventory:
+            missing_policies.setdefault(name, result)
         results.append(result)
     return results
 
@@ -99,6 +109,8 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
     permissions."""
     kinds = {resource.identity[0] for resource in resources}
+    if any(resource.conflict for resource in resources):
+        kinds |= {"user", "acls", "group"}
     found: Inventory = {}
     if "vhost" in kinds:
         listed = await call(rpc.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())

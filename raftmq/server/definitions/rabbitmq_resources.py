@@ -10,9 +10,11 @@ from pathlib import Path
 
 from raftmq.common.auth.rules import rule_to_proto
 from raftmq.common.auth.scram import Verifier
-from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.config.locations import ConfigError
-from raftmq.core.metadata.policies import validated
+from raftmq.core.metadata.policies import PolicySet, compiled, validated
+from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
+from raftmq.core.metadata.shared_queues import AMQP
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import wire_binding
@@ -21,6 +23,7 @@ from raftmq.server.definitions.rabbitmq import exports
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.plan import Plan, plans_of
 from raftmq.server.definitions.resources import (
+    Identity,
     Resource,
     acl_identities,
     binding_identity,
@@ -73,7 +76,8 @@ def _topology(plan: Plan) -> Iterator[Resource]:
         except InvalidArgument as error:
             raise ValueError(f"policy {policy.name}: {error}") from None
         identity, settings = ("policy", vhost, policy.name, policy.is_operator), policy_settings(request.policy)
-        yield Resource(f"policy {policy.name} in {vhost}", identity, rpc.SET_POLICY, fixed(request), settings)
+        conflict = partial(_policy_conflict, plan, policy)
+        yield Resource(f"policy {policy.name} in {vhost}", identity, rpc.SET_POLICY, fixed(request), settings, conflict)
     plan.leave_policies_to_cluster()
     for key, queue in plan.queues.items():
         create = partial(queue_creation, key, queue.declared)
@@ -92,16 +96,42 @@ def _topology(plan: Plan) -> Iterator[Resource]:
         yield Resource(f"binding {bound} in {vhost}", binding_identity(source, bind.binding), rpc.BIND, fixed(bind))
 
 
+def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identity]) -> str:
+    """Return an error message if a new policy would change an existing queue of SQS or gRPC clients."""
+    if STORAGE_KEYS.issuperset(decode(policy.definition)):
+        return ""
+    for topic in (str(one[1]) for one in existing if one[0] == "group" and one[2] != AMQP):
+        if plan.vhost.contains(topic) and compiled(policy.pattern).search(local_name(topic)):
+            applied = plan.policy_of(local_name(topic), QUORUM)
+            if applied is not None and policy.name == (applied.operator_name if policy.is_operator else applied.name):
+                return (
+                    f"it would also change {topic}, a queue of SQS or gRPC clients: create it with 'raftmq policy set'"
+                )
+    return ""
+
+
+def _user_conflict(name: str, planned: Collection[Identity], existing: Collection[Identity]) -> str:
+    """Return an error message if a new user's name already has other permissions, as a certificate's name may."""
+    if ("user", name) in existing:
+        return ""
+    allowed = (one for one in existing if one[0] == "acl" and one[2] == "allow" and one not in planned)
+    if any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed):
+        return "the name already has other permissions in raftmq, which the imported password would gain"
+    return ""
+
+
 def _access(plan: AccessPlan) -> Iterator[Resource]:
     """Yield the users. A user's rules are added in one request, so that none is in force without the deny rules."""
     for name, user in plan.users.items():
+        rules, conflict = user.rules.values(), None
+        planned = [one for rule in rules for one in acl_identities(rule)]
         if user.make_verifiers is not None:
+            conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))
             create = partial(_user_request, name, user.make_verifiers)
-            yield Resource(f"user {name}", ("user", name), rpc.SET_USER, create)
-        if rules := user.rules.values():
-            identity = ("acls", *(one for rule in rules for one in acl_identities(rule)))
+            yield Resource(f"user {name}", ("user", name), rpc.SET_USER, create, conflict=conflict)
+        if rules:
             request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
-            yield Resource(f"ACLs for {name}", identity, rpc.ADD_RULES, fixed(request))
+            yield Resource(f"ACLs for {name}", ("acls", *planned), rpc.ADD_RULES, fixed(request), conflict=conflict)
 
 
 def _user_request(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, field
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
@@ -49,6 +49,8 @@ class Resource:
     called only if the resource is missing."""
     settings: Mapping[str, Value] = field(default_factory=dict)
     """The settings that the file states. Only these are compared with an existing resource."""
+    conflict: Callable[[Collection[Identity]], str] | None = None
+    """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
 
 
 def load_resources(file: Path) -> list[Resource]:

@@ -96,6 +96,34 @@ def test_a_queue_under_a_policy_has_the_settings_of_one_declared_with_the_merged
         assert settings.at_end in ("park", expected.at_end)
 
 
+@pytest.mark.parametrize(
+    "own, given", [({}, {"overflow": "reject-publish"}), ({"x-overflow": "reject-publish-dlx"}, {})]
+)
+def test_closing_a_queue_to_publishers_keeps_its_messages(own: dict[str, Any], given: dict[str, Any]) -> None:
+    before = group_settings(Declaration("q", arguments=own))
+    settings = effective_settings("q", before, {"max-length": 0, **given}, own)
+    assert (settings.message_ttl_ms, settings.depth.holds_back) == (0, True)
+
+
+def test_a_dead_letter_policy_drops_nothing_from_a_group_with_its_own_dead_letter_topic() -> None:
+    given = {"message-ttl": 5, "max-length": 5, "dead-letter-exchange": "dlx"}
+    settings = effective_settings("q", QueueSettings(dead_letter_topic="own"), given, None)
+    assert (settings.at_expiry, settings.at_overflow) == ("park", "park")
+    assert (settings.dead_letter_topic, settings.dead_letter_exchange) == ("own", "")
+
+
+def test_transient_queues_get_the_default_exchange_under_its_amqp_name() -> None:
+    given = {"dead-letter-exchange": "amq.default", "dead-letter-routing-key": "dead"}
+    assert effective_arguments({}, given)["x-dead-letter-exchange"] == ""
+
+
+def test_expires_spares_a_queue_that_keeps_messages_for_consumer_groups() -> None:
+    image = queue_under(policy("idle", "", {"expires": 5}))
+    assert image.topics["q"].unused_ms == 5
+    image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
+    assert replayed(image, updates(image, ["q"])).topics["q"].unused_ms == 0
+
+
 def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> MetadataImage:
     image = image_of(
         *given,

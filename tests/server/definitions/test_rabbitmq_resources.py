@@ -1,0 +1,75 @@
+"""A definitions file in RabbitMQ's format must not harm what the cluster already has."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.rules import Operation, Resource, Rule, rule_to_proto
+from raftmq.errors import Unavailable
+from raftmq.node.broker import rpc
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.context import ClientContext
+from raftmq.server.definitions.applying import Call, apply_resources
+from raftmq.server.definitions.rabbitmq_resources import load_any_format
+from raftmq.v1 import admin_pb2, rules_pb2
+from tests.rabbitmq.exports import permission, policy, user
+from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    with front_end_cluster() as cluster:
+        yield cluster
+
+
+def broker(cluster: FrontEndCluster) -> Call:
+    """Return a function that calls the controller leader with a node's permissions."""
+    core = next(one for one in cluster.sim.assemblies if one.controller.controller()[0] == one.controller.node_id)
+    return partial(ClientContext(core.dispatcher, CallCounts(), caller=NODE).call, retry=True)
+
+
+def on_leader(cluster: FrontEndCluster, work: Any) -> Any:
+    leader = cluster.sim.assemblies[0].controller.controller()[0]
+    return cluster.sim.finish(cluster.sim.nodes[leader].process, work, 120)
+
+
+def states(cluster: FrontEndCluster, folder: Path, export: dict[str, Any], call: Call, **options: bool) -> list[str]:
+    (file := folder / "export.json").write_text(json.dumps(export))
+    resources = load_any_format(file, [], lambda _: None)
+    return [result.state.value for result in on_leader(cluster, apply_resources(call, resources, 13, **options))]
+
+
+def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
+    call, topic = broker(cluster), admin_pb2.CreateTopicRequest(name="payments", partitions=1)
+    topic.queue_groups.add(name="workers")
+    on_leader(cluster, call(rpc.CREATE_TOPIC, topic))
+    policies = [policy("jobs", "^jobs", {"message-ttl": 5}, priority=1), policy("all", "", {"message-ttl": 5})]
+    assert states(cluster, tmp_path, {"policies": policies}, call, dry_run=True) == ["missing", "different"]
+
+
+def test_a_policy_waits_for_the_one_that_exempts_queues_from_it(cluster: FrontEndCluster, tmp_path: Path) -> None:
+    async def call(method: rpc.Rpc[Any, Any], request: Any) -> Any:
+        if method is rpc.SET_POLICY and request.policy.name == "keep":
+            raise Unavailable("the controller has no leader")
+        return await broker(cluster)(method, request)
+
+    policies = [policy("short", "^work", {"message-ttl": 5}), policy("keep", "^work.audit", {}, priority=1)]
+    assert states(cluster, tmp_path, {"policies": policies}, call) == ["failed", "failed"]
+
+
+def test_an_imported_password_does_not_gain_the_permissions_of_an_existing_name(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
+    call, rule = broker(cluster), Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))
+    on_leader(cluster, call(rpc.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
+    export = {"users": [user("backup", "a"), user("ann", "b")], "permissions": [permission("backup")]}
+    assert states(cluster, tmp_path, export, call, dry_run=True) == ["different", "different", "missing"]
