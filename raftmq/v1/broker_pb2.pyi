@@ -1434,6 +1434,7 @@ class GetServerInfoResponse(_message.Message):
       SetPolicy, DeletePolicy, ListPolicies and `QueueGroupInfo.effective_settings`;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
+      AlterScramCredentials and `User.scram_credentials`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     """
     boot_count: _builtins.int

@@ -87,6 +87,7 @@ SEALS = 13  # all nodes seal the headers that they vouch for, so a secured clust
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
 SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
+SINGLE_VERIFIERS = 13  # a user may have a password verifier for only one SCRAM mechanism
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired producer may resume at any of them
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
@@ -119,6 +120,8 @@ def needed_for(event: Event) -> int:
         return RABBITMQ_USERS
     if isinstance(event, SessionEnded):
         return LOGOUTS
+    if isinstance(event, UserSet) and len(event.verifiers) == 1:
+        return SINGLE_VERIFIERS
     if isinstance(event, RulesSet):
         return max(map(_needed_for_rule, event.rules), default=USERS)
     if isinstance(event, UserEvent):
