@@ -35,5 +35,5 @@ def converted(
         try:
             found[policy.name] = replace(validated(stored), definition=encode(definition))
         except InvalidArgument as error:
-            leave_out("policies", str(error), policy.name)
+            leave_out("policies", f"{error}; policies with a lower priority apply instead", policy.name)
     return sorted(found.values(), key=lambda policy: (-policy.priority, policy.name))
