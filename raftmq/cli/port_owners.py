@@ -62,10 +62,12 @@ def command_line(pid: int) -> str:
 def has_ended(pid: int) -> bool:
     """Whether a process has released all its resources. (Its command line is gone a moment before its sockets are.)"""
     try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return True
-    return state in ("Z", "X")
+    # A process is a zombie as soon as its main thread has exited, but its sockets stay open until the last one has.
+    state, threads = fields[0], int(fields[17])
+    return state in ("Z", "X") and threads <= 1
 
 
 def children(pid: int) -> list[int]:
