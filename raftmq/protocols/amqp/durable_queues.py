@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
+from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
@@ -55,7 +56,7 @@ rejections and their dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
-    return from_label(topic.settings.amqp_settings) or Declaration(topic.name)
+    return from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name))
 
 
 class Topic(Outbox[_Item]):
@@ -243,7 +244,9 @@ class Topic(Outbox[_Item]):
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        return ReceiveResult(messages, response.ready, late + len(response.acked.failures))
+        return ReceiveResult(
+            messages, response.ready, late + len(response.acked.failures), request.HasField("partition")
+        )
 
     async def leave(self, worker: str) -> None:
         await self._call(rpc.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
-from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.registry import Collector, CollectorRegistry
+from prometheus_client.registry import CollectorRegistry
 
 from raftmq.common.auth.callers import ANONYMOUS, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
 from raftmq.common.processes import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
-from raftmq.node.net.listener import MakeContext
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
+from raftmq.server.observe.exposition import render
 from raftmq.server.observe.health import HealthReport
-from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
+from raftmq.server.observe.http import BODY_BYTES_MAX
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.node_components import NodeParts
@@ -42,9 +40,7 @@ AddRoutes = Callable[[web.UrlDispatcher], None]
 class Pages:
     """Serves the metrics and health endpoints of one node."""
 
-    def __init__(
-        self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
-    ) -> None:
+    def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
         """Create the pages. `further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
@@ -53,12 +49,8 @@ class Pages:
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
-        self._profile = profile
 
-    def server(self, tls: MakeContext | None) -> HttpServer:
-        return HttpServer(self._application(), tls, self._profile)
-
-    def _application(self) -> web.Application:
+    def application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         routes = application.router
         routes.add_get("/metrics", self._admitted(self._metrics))
@@ -139,20 +131,7 @@ class Pages:
 
     def _render(self, readings: Readings) -> bytes:
         _disk(readings, self._observed.config.data_directory)
-        return generate_latest(_Scrape(readings, self._own))
-
-
-class _Scrape(CollectorRegistry):
-    """One Prometheus scrape: the node's metrics, and the standard process metrics of the Prometheus client library."""
-
-    def __init__(self, readings: Readings, own: Collector) -> None:
-        super().__init__()
-        self._readings = readings
-        self._process = own
-
-    def collect(self) -> Iterator[Family]:
-        yield from self._readings.families()
-        yield from self._process.collect()
+        return render(readings) + generate_latest(self._own)
 
 
 async def _console_is_off(_request: web.Request) -> web.Response:

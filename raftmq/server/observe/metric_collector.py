@@ -88,9 +88,9 @@ def _amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
     readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in amqp.connections))
     readings.put(metrics.AMQP_CHANNELS, len(channels))
     readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.subscriber.consumers) for channel in channels))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(amqp.vhost.queues.in_memory))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, amqp.vhost.context.bytes_in_memory)
-    for event, messages in amqp.vhost.context.messages.items():
+    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(amqp.node.queues.in_memory))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, amqp.node.context.bytes_in_memory)
+    for event, messages in amqp.node.context.messages.items():
         readings.put(metrics.AMQP_MESSAGES, messages, event)
 
 
@@ -204,8 +204,7 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
     under_replicated = refusing = waiting = 0
     for replica in node_core.replicas.groups.values():
         leadership = node_core.replicas.leadership(replica.id)
-        described = _place(replica.id, image)
-        if leadership is None or not leadership.current or described is None:
+        if leadership is None or not leadership.current or (described := _place(replica.id, image)) is None:
             continue
         topic, partition, min_in_sync = described
         in_sync = len(leadership.announced or ())

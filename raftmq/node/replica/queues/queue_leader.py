@@ -84,7 +84,7 @@ def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> i
 
 class QueueLeader:
     """The leader of all queue groups in one partition for one term. ``entropy`` returns the given number of random
-    bytes."""
+    bytes, and ``on_closed`` is called with the partition when the leadership has ended."""
 
     def __init__(
         self,
@@ -95,6 +95,7 @@ class QueueLeader:
         entropy: Callable[[int], bytes],
         settings_context: Callable[[], SettingsContext],
         on_parked: OnParked,
+        on_closed: Callable[[GroupId], object],
     ) -> None:
         machine = replica.machine
         assert isinstance(machine, PartitionMachine)
@@ -109,6 +110,7 @@ class QueueLeader:
         self.settings_context = settings_context
         self.on_parked = on_parked
         self.is_closed = False
+        self._on_closed = on_closed
         self._replica = replica
         self._barriers = partitions.replicas.barriers
         self._loop = asyncio.get_running_loop()
@@ -120,6 +122,7 @@ class QueueLeader:
         self._watch: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._wait()
 
     def leads(self, replica: Replica) -> bool:
         """Return whether this object belongs to the current term and state machine of `replica`."""
@@ -157,9 +160,12 @@ class QueueLeader:
 
     async def execute(self, op: QueueOp, enlistment: Enlistment | None = None) -> QueueAnswer:
         """Submit `op` and return its result. Raises NotLeader (nothing was done), LeadershipLost or Overloaded."""
+        return await self._submitted(op, enlistment)
+
+    def _submitted(self, op: QueueOp, enlistment: Enlistment | None) -> asyncio.Future[QueueAnswer]:
         answer: asyncio.Future[QueueAnswer] = self._loop.create_future()
         self.submit(op, partial(complete_future, answer), enlistment)
-        return await answer
+        return answer
 
     async def execute_all(
         self, ops: Sequence[QueueOp], timeout_ms: int, enlistment: Enlistment | None = None
@@ -169,7 +175,7 @@ class QueueLeader:
             async with asyncio.timeout(timeout_ms / 1000):
                 if len(ops) == 1:
                     return [await self.execute(ops[0], enlistment)]
-                answers = await asyncio.gather(*(self.execute(op, enlistment) for op in ops), return_exceptions=True)
+                answers = await asyncio.gather(*[self._submitted(op, enlistment) for op in ops], return_exceptions=True)
         except TimeoutError:
             raise DeadlineExceeded("the queue operation was appended, but not committed in time") from None
         errors = [answer for answer in answers if isinstance(answer, BaseException)]
@@ -359,6 +365,8 @@ class QueueLeader:
         if self.is_closed:
             return
         self.is_closed = True
+        self._on_closed(self.partition)
+        self.receive_retries.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._watch is not None:

@@ -1,0 +1,103 @@
+"""Decides which virtual host of the cluster receives the queues and messages of a RabbitMQ virtual host.
+
+A virtual host keeps its name. Earlier releases had only ``/`` and imported any virtual host into it, so the
+applications of such a cluster use ``/``. A repeated import therefore continues there, because no application would
+consume from a second set of queues.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+
+from raftmq.cli import output
+from raftmq.cli.commands.rabbitmq.definitions import Definitions
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.client import Client
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
+from raftmq.errors import Unimplemented
+
+
+def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:
+    """Map the virtual hosts to import to those of the cluster, given the options. Raises CommandError."""
+    names, used = definitions.vhost_names, definitions.used_vhosts
+    if vhost is not None and names and vhost not in names:
+        raise CommandError(
+            f"the file has no queues or exchanges in virtual host {vhost}",
+            hint=f"use --vhost to choose one of: {', '.join(names)}",
+            code=ExitCode.USAGE,
+        )
+    if into is None:
+        return {name: VirtualHost(name) for name in ([vhost] if vhost is not None else names or ["/"])}
+    if vhost is None and len(used) > 1:
+        raise CommandError(
+            "--into must not merge virtual hosts, but the file has several",
+            hint=f"use --vhost to choose one of: {', '.join(used)}",
+            code=ExitCode.USAGE,
+        )
+    return {vhost or next(iter(used), "/"): VirtualHost(into)}
+
+
+async def existing_vhosts(client: Client) -> set[VirtualHost]:
+    """Return the virtual hosts of the cluster that the caller may see."""
+    try:
+        return {VirtualHost(vhost.name) for vhost in await client.admin.list_virtual_hosts()}
+    except Unimplemented:
+        return {DEFAULT_VHOST}
+
+
+async def destinations_of_import(
+    client: Client, definitions: Definitions, vhosts: dict[str, VirtualHost], vhost: str | None, into: str | None
+) -> tuple[dict[str, VirtualHost], list[VirtualHost]]:
+    """Adapt the selected `vhosts` to the cluster, and return them with those to create. Raises CommandError."""
+    existing = await existing_vhosts(client)
+    new = [one for one in vhosts.values() if one not in existing]
+    if into is not None or not new:
+        return vhosts, new
+    queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
+    if existing == {DEFAULT_VHOST} and (earlier := earlier_import(definitions, vhost, queues)):
+        notice = f"the queues of virtual host {earlier} are already in /, so the import continues there"
+        output.notice(output.printable(f"{notice}; to keep them separate, use --into {earlier}"))
+        return {earlier: DEFAULT_VHOST}, []
+    _reject_duplicates(definitions, new, queues)
+    return vhosts, new
+
+
+def earlier_import(definitions: Definitions, vhost: str | None, queues: Collection[str]) -> str | None:
+    """Return the virtual host that an earlier release would select, if it was evidently imported into ``/``.
+
+    That is the case if the cluster's `queues` include one that only this virtual host has in the file, and none that
+    only others have.
+    """
+    used = definitions.used_vhosts
+    chosen = vhost if vhost is not None else used[0] if len(used) == 1 else "/"
+    owners = defaultdict[str, set[str]](set)
+    for queue in definitions.queues:
+        if DEFAULT_VHOST.broker_name(queue.name) in queues:
+            owners[queue.name].add(queue.vhost or chosen)
+    is_only_owner = {chosen} in owners.values() and all(chosen in found for found in owners.values())
+    return chosen if chosen != "/" and is_only_owner else None
+
+
+def _reject_duplicates(definitions: Definitions, new: list[VirtualHost], queues: set[str]) -> None:
+    """Raise CommandError if a virtual host that is about to be created may have been imported into ``/``."""
+    in_default = queues - {DEFAULT_VHOST.broker_name(queue.name) for queue in definitions.queues if queue.vhost == "/"}
+    names = {vhost.name for vhost in new}
+    for queue in definitions.queues:
+        name = queue.vhost or new[0].name
+        if name in names and DEFAULT_VHOST.broker_name(queue.name) in in_default:
+            raise CommandError(
+                f"queue {queue.name} of virtual host {name} already exists in /, perhaps from an earlier import",
+                hint="add --vhost NAME --into / to keep using those queues, or create the virtual host first with "
+                "'raftmq vhost create'",
+                code=ExitCode.REFUSED,
+            )
+
+
+async def destination_of_move(client: Client, source: str) -> VirtualHost:
+    """Return the virtual host of the same name as `source`, or ``/`` if the cluster has no other."""
+    vhost = VirtualHost(source)
+    if vhost != DEFAULT_VHOST and await existing_vhosts(client) == {DEFAULT_VHOST}:
+        output.notice(output.printable(f"raftmq has no virtual host {source}, so the messages go to /"))
+        return DEFAULT_VHOST
+    return vhost
