@@ -12,7 +12,7 @@ PACKAGE = Path(__file__).parent.parent / "raftmq"
 PEER_METHODS = {
     "amqp": "Call Put Tell",
     "controller": "AllocateProducerIds ChangeGroup CreateGroupsTopic CreateTransactionsTopic EnsureQueueGroup "
-    "EnsureSecret ImageVersion InspectGroup MeasureNode RegisterNode UnusedFor WitnessEpoch",
+    "EnsureSecret ImageVersion InspectGroup MeasureNode RegisterNode RegisterProcess UnusedFor WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
     "recovery": "GiveUp GivenUp LeadAlone StandBack Survey",
 }
