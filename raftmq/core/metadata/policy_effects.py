@@ -18,7 +18,7 @@ from typing import Any
 from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
 from raftmq.core.metadata import policy_definitions as definitions
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
-from raftmq.core.metadata.events import Event, TopicAltered
+from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.policies import matching
@@ -44,10 +44,11 @@ def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
 def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy | None:
     """Return the policies that should apply to a topic's queue groups. A topic without any is not a queue.
 
-    ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes.
+    ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes. A mirrored topic gets no
+    policy until it is promoted, because a policy could remove messages that the source still holds.
     """
     groups, prefix = image.queue_groups_of(topic.topic_id), prefix_of(topic.name)
-    if not groups or prefix not in image.ranked_policies:
+    if not groups or topic.mirror_source or prefix not in image.ranked_policies:
         return None
     name, arguments = _declaration(topic.name, topic.settings.amqp_settings)
     kind = definitions.QUORUM if arguments is None else definitions.queue_type(arguments)
@@ -97,7 +98,7 @@ def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Eve
     topic_ids: dict[int, None] = {}
     exchanges: dict[str, None] = {}
     for event in decided:
-        if isinstance(event, QueueGroupSet | TopicAltered):
+        if isinstance(event, MirrorSourceSet | QueueGroupSet | TopicAltered):
             topic_ids[event.topic_id] = None
         elif isinstance(event, QueueGroupDeleted) and event.id in before.queue_groups:
             topic_ids[before.queue_groups[event.id].topic_id] = None

@@ -18,10 +18,10 @@ from itertools import count
 from pathlib import Path
 
 from raftmq.client import Client, connect
+from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.testing.chaos.proxies import Proxies, Toxic
-from raftmq.testing.chaos.topology import Launch
 from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports, started, with_nodes
 
 TOPIC, CONSUMER_GROUP, QUEUE_GROUP = "orders", "billing", "shipping"
@@ -85,7 +85,9 @@ class History:
         )
 
 
-async def run(folder: Path, python: str, launch: Launch, note: Callable[[str], None]) -> History:
+async def run(
+    folder: Path, python: str, launch: Callable[[ClusterConfig], Processes], note: Callable[[str], None]
+) -> History:
     """Run the experiment in `folder`, and pass each step to `note`. Raises TimeoutError if it makes no progress."""
     history = History()
     async with asyncio.timeout(LIMIT_S), AsyncExitStack() as stack:
@@ -130,7 +132,9 @@ async def run(folder: Path, python: str, launch: Launch, note: Callable[[str], N
     return history
 
 
-def _cluster(launch: Launch, folder: Path, name: str, advertised: list[int] | list[None]) -> Processes:
+def _cluster(
+    launch: Callable[[ClusterConfig], Processes], folder: Path, name: str, advertised: list[int] | list[None]
+) -> Processes:
     (folder / name).mkdir(parents=True)
     nodes = []
     for number, port in enumerate(advertised, 1):

@@ -12,11 +12,11 @@ import pytest
 from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.common.virtual_hosts import DEFAULT_VHOST
 from raftmq.core.metadata import features, policies
-from raftmq.core.metadata.events import TopicAltered
+from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching, set_policy
 from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
-from raftmq.core.metadata.policy_effects import updates
+from raftmq.core.metadata.policy_effects import following, updates
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.queues.groups import settings_to_proto
@@ -122,6 +122,15 @@ def test_expires_spares_a_queue_that_keeps_messages_for_consumer_groups() -> Non
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
     assert replayed(image, updates(image, ["q"])).topics["q"].unused_ms == 0
+
+
+def test_a_mirrored_topic_gets_its_policy_only_when_it_is_promoted() -> None:
+    image = queue_under(policy("short", "", {"message-ttl": 5})).replay(MirrorSourceSet(1, "source"))
+    image = replayed(image, updates(image, ["q"]))
+    assert image.topics["q"].policy is None
+    promotion = MirrorSourceSet(1, "")
+    promoted = image.replay(promotion)
+    assert replayed(promoted, following(image, promoted, [promotion])).topics["q"].policy.name == "short"
 
 
 def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> MetadataImage:
