@@ -56,7 +56,7 @@ BROUGHT = {
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
     12: "queues and topics of the clients of SQS and SNS, access keys",
-    13: "virtual hosts, metadata snapshots, and the corrected rules for queues, log compaction and timers",
+    13: "virtual hosts, several processes per host, metadata snapshots, corrected queue, compaction and timer rules",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
