@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn, Protocol
 
+from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
 from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.jwt_tokens import TokenVerifier
@@ -186,17 +187,24 @@ class Authenticator:
             self.note_failure(name, address)
             raise Unauthenticated(WRONG)
         self._limits.check(name, address)
-        mechanism = next(iter(MECHANISMS))
         # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
         async with self._hashing:
             self._limits.check(name, address)
-            if not await asyncio.to_thread(matches, self._verifier(name, mechanism), password):
+            if not await asyncio.to_thread(self._password_check(name), password):
                 self._wrong[shown] = version
                 if len(self._wrong) > REMEMBERED:
                     self._wrong.popitem(last=False)
                 self._failed(name, address)
         self._limits.succeeded(name, address)
         return Caller.user(name)
+
+    def _password_check(self, name: str) -> Callable[[str], bool]:
+        """Return the function that checks a password of `name`. It takes as long for an unknown name."""
+        for mechanism in rabbitmq_passwords.MECHANISMS:
+            if (imported := self._users().verifier(name, mechanism)) is not None:
+                return partial(rabbitmq_passwords.matches, imported)
+        mechanism = next((one for one in MECHANISMS if self._users().verifier(name, one)), next(iter(MECHANISMS)))
+        return partial(matches, self._verifier(name, mechanism))
 
     # -- access keys -------------------------------------------------------------------------------------------------
 
@@ -274,6 +282,26 @@ class Authenticator:
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
         version = self._users().version(caller.name)
         return self.sign_in(SessionKind.PASSWORD, caller.name, version, lifetime_s=lifetime_s)
+
+    @property
+    def accepts_tokens(self) -> bool:
+        """Whether an issuer of JSON Web Tokens is configured."""
+        return self._tokens is not None
+
+    async def sign_in_by_token(self, token: str, claimed_name: str = "") -> SignedIn:
+        """Authenticate a connection by a JSON Web Token, which then serves as its session until it expires.
+
+        Raises Unauthenticated, also if `claimed_name` is given and is not the token's user.
+        """
+        if self._tokens is None:
+            raise Unauthenticated("no token issuers are configured")
+        identity = await self._tokens.verify(token)
+        caller = Caller.user(identity.name, 0)
+        if not caller.name:
+            raise Unauthenticated("the token does not contain a valid user name")
+        if claimed_name not in ("", caller.name):
+            raise Unauthenticated("signing in on behalf of another user is not supported")
+        return SignedIn(caller, token, int(identity.expires_s))
 
     def remaining_ms(self, signed_in: SignedIn) -> int:
         return max(0, int((signed_in.expires_s - self._clock()) * 1000))

@@ -99,6 +99,9 @@ async def _topics(call: Caller) -> None:
     assert [result.topic.name for result in created.results] == ["of-1", "of-2", "of-3"]
     await call("Admin.ListTopics")
     await call("Admin.DescribeTopic", name="grpc", touch=True)
+    await call("Admin.CreateVirtualHost", name="staging")
+    await call("Admin.ListVirtualHosts")
+    await call("Admin.DeleteVirtualHost", name="staging")
     await call("Admin.SetQuota", quota={"client_id": "limited", "requests_per_s": 10})
     await call("Admin.ListQuotas")
     await call("Admin.DeleteQuota", client_id="limited")
@@ -217,6 +220,7 @@ async def _exchanges(call: Caller, topic: str) -> None:
 async def _access(call: Caller) -> None:
     verifiers = await asyncio.to_thread(make_verifiers, "correct horse battery")
     await call("Access.SetUser", name="billing", verifiers=map(to_fields, verifiers))
+    await call("Access.AlterScramCredentials", name="billing", deleted_mechanisms=["SCRAM-SHA-512"])
     rules = [{"user": "billing", "resource": "RESOURCE_KIND_TOPIC", "name": "grpc", "allow": ["ACCESS_OPERATION_READ"]}]
     await call("Access.AddRules", rules=rules)
     await call("Access.ListRules")

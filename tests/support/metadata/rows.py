@@ -32,6 +32,7 @@ from raftmq.core.metadata.users import (
     UserDeleted,
     UserSet,
 )
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, registered, replica
@@ -96,6 +97,9 @@ HISTORY: list[Event] = [
     RulesSet((Rule("ada", Resource.GROUP, "work*"), Rule("bob", Resource.CLUSTER, "*", 1))),
     RulesSet((Rule("bob", Resource.CLUSTER, "*"),)),
     UserDeleted("bob"),
+    VirtualHostCreated("/eu"),
+    VirtualHostCreated("brief"),
+    VirtualHostDeleted("brief"),
     events.TopicDeleted(1),
     created(3, "orders", 6, partitions=1),
 ]

@@ -16,6 +16,7 @@ from raftmq.testing.sim.world.sockets import open_connection
 from tests.protocols.amqp.client import Client as AmqpClient
 from tests.protocols.sqs.speaker import Json, Refused, Speaker
 from tests.support.kafka.batches import batch_of
+from tests.support.kafka.connection import Connection
 
 NODES = (1, 2, 3)
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -87,10 +88,10 @@ class FrontEndCluster:
             streams[1].transport.abort()
 
     @asynccontextmanager
-    async def amqp(self, node: int) -> AsyncIterator[AmqpClient]:
+    async def amqp(self, node: int, vhost: str = "/") -> AsyncIterator[AmqpClient]:
         async with self._connected(node, "amqp_port") as streams:
             client = AmqpClient(*streams)
-            await client.open("guest", "guest")
+            await client.open("guest", "guest", vhost=vhost)
             yield client
 
     @asynccontextmanager
@@ -102,6 +103,12 @@ class FrontEndCluster:
     async def kafka(self, node: int) -> AsyncIterator[KafkaClient]:
         async with self._connected(node, "kafka_port") as streams:
             yield KafkaClient(streams)
+
+    @asynccontextmanager
+    async def kafka_requests(self, node: int) -> AsyncIterator[Connection]:
+        """Yield a connection that can send any Kafka request."""
+        async with self._connected(node, "kafka_port") as streams:
+            yield Connection(*streams)
 
 
 @contextmanager
