@@ -36,6 +36,7 @@ SECTIONS = {
         "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
         "exchange": "Manage exchanges and bindings, and trace routes.",
         "vhost": "Manage AMQP virtual hosts.",
+        "policy": "Manage policies, which configure queues and exchanges by name.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
         "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",
@@ -48,6 +49,7 @@ SECTIONS = {
         "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
         "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
         "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
+        "mirror": "Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies.",
         "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",
     },
     "Control access": {

@@ -62,10 +62,22 @@ def command_line(pid: int) -> str:
 def has_ended(pid: int) -> bool:
     """Whether a process has released all its resources. (Its command line is gone a moment before its sockets are.)"""
     try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return True
-    return state in ("Z", "X")
+    # A process is a zombie as soon as its main thread has exited, but its sockets stay open until the last one has.
+    state, threads = fields[0], int(fields[17])
+    return state in ("Z", "X") and threads <= 1
+
+
+def children(pid: int) -> list[int]:
+    """Return the pids of a process's children, or none if there is no /proc."""
+    found = []
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended meanwhile
+            if int(file.read_bytes().rpartition(b")")[2].split()[1]) == pid:
+                found.append(int(file.parent.name))
+    return sorted(found)
 
 
 def _listening_inodes(port: int) -> set[str]:

@@ -34,6 +34,7 @@ from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
 from raftmq.client.monitoring import Monitoring
 from raftmq.client.plans import Plans
+from raftmq.client.policies import Policies
 from raftmq.client.producer import Producer
 from raftmq.client.publishing import PublishingClient
 from raftmq.client.queue import QueueWorker, WorkerSettings
@@ -142,6 +143,8 @@ class Client(PublishingClient):
         """Diagnoses problems, and traces and searches records."""
         self.plans = Plans(self._router)
         """Previews changes as plans, and applies them by id."""
+        self.policies = Policies(self._router)
+        """Manages policies, which configure queues and exchanges by name."""
         self.backups = Backups(self._router)
         """Reads logs and snapshots for ``raftmq backup``."""
 
@@ -191,7 +194,7 @@ class Client(PublishingClient):
         buffer_bytes: int = 64 * 1024 * 1024,
         delivery_timeout_ms: int = 120_000,
         request_timeout_ms: int = 5_000,
-        stream: bool = False,
+        stream: bool | None = None,
     ) -> Producer:
         """Create a producer for one topic. See `Producer`.
 
@@ -210,7 +213,8 @@ class Client(PublishingClient):
           connection gets as much extra time as it needs while the node is reachable.
         - stream: send batches over one ProduceStream per node instead of one call each, which is cheaper for both
           sides. All producers of a client share the streams, with at most 128 batches or 16 MiB in flight on each. An
-          unresponsive partition leaves at least half of that to the others.
+          unresponsive partition leaves at least half of that to the others. By default, an idempotent producer uses
+          the stream except for a partition's first batch and for retries, and any other producer uses calls.
 
         Raises InvalidArgument, naming the parameter.
         """

@@ -70,6 +70,8 @@ from raftmq.node.controller.disk_epochs import DiskEpochs
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
+from raftmq.node.controller.policy_rollout import PolicyRollout
+from raftmq.node.controller.process_admission import ProcessAdmission
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
@@ -194,6 +196,8 @@ class NodeCore(ReplicaEvents):
         self._links = links
         self._probes = probes
         self._image = MetadataImage()
+        self._open_image: MetadataImage | None = None
+        """The last image in which no node is removed. While it is current, frames need no check of their sender."""
         self._image_due = False
         self._started = False
         self._boots: dict[NodeId, BootCount] = {}
@@ -218,9 +222,7 @@ class NodeCore(ReplicaEvents):
             self._name_of_queue,
         )
         self.queues = LocalQueues(local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes)
-        self._queue_maintenance = QueueMaintenance(
-            self.queues, replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
-        )
+        self._queue_maintenance = QueueMaintenance(self.queues, replicas, self._queue_groups, limits.queue_held_bytes)
 
         # Controller: the cluster's metadata, its nodes, and the operations that move replicas.
         controller = self.controller = Controller(cluster, formation.cluster_id, local_partitions, forward)
@@ -307,6 +309,7 @@ class NodeCore(ReplicaEvents):
             measure=probes.usage,
             connections=dispatcher.connections,
         )
+        rollout = PolicyRollout(controller)
         register_services(
             dispatcher,
             self.view,
@@ -314,6 +317,7 @@ class NodeCore(ReplicaEvents):
             copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s),
             operations=self.operations,
             recovery=self.recovery,
+            rollout=rollout,
             coordinator=coordinator,
             transactions=self.transactions,
             activity=self.activity,
@@ -372,6 +376,7 @@ class NodeCore(ReplicaEvents):
             self.operations,
             voter_restorer,
             self._unused,
+            rollout,
             coordinator,
             self._positions,
             self.transactions,
@@ -381,6 +386,7 @@ class NodeCore(ReplicaEvents):
             self._expiry,
             quorum_watch,
             self.dead_letters,
+            ProcessAdmission(config.additional_processes, controller, self.operations, forward),
         )
 
     async def _new_producer_id(self) -> ProducerId:
@@ -449,6 +455,12 @@ class NodeCore(ReplicaEvents):
         return self.recovery.trouble or self._control_loop.trouble
 
     @property
+    def processes_down(self) -> tuple[NodeId, ...]:
+        """This node's additional processes that are in service according to the metadata, but cannot be reached."""
+        own = (number for number, node in self._image.nodes.items() if node.parent == self.me.node and not node.leaving)
+        return tuple(sorted(number for number in own if not self._links.is_connected(number)))
+
+    @property
     def missing(self) -> str:
         """Describe which nodes are unreachable and what to do about it, while this node knows of no controller
         leader."""
@@ -489,8 +501,11 @@ class NodeCore(ReplicaEvents):
         return (leader is None or leader[0] != node) and node not in self._discovery.members
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
-            return
+        if self._image is not self._open_image:
+            if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
+                return
+            if self.controller.has_read() and not self._image.removed:
+                self._open_image = self._image
         self.epochs.on_frame(peer, frame)
         if self._boots.get(peer.node) != peer.boot:
             # The peer has just come up, so this node's links to it can reconnect without their backoff.
@@ -620,11 +635,6 @@ class NodeCore(ReplicaEvents):
         if found is None or not self.controller.is_current():
             return None
         return TopicGroups(self.controller.queue_groups.of(found[0].topic_id), image.next_queue_group_id)
-
-    def _partitions_with_queues(self) -> list[GroupId]:
-        image = self.controller.image
-        topics = map(image.topic_by_id, image.queue_groups_by_topic)
-        return [partition.group for topic in topics if topic is not None for partition in topic.partitions]
 
     def _adopt(self, image: MetadataImage) -> None:
         self._unused.follow(self._image, image)

@@ -126,10 +126,11 @@ class Node:
             cluster = config.cluster
             self._security = NodeTls(
                 files,
-                config.node_id,
+                config.host_id,
                 cluster.cluster,
                 accepts_both=cluster.accepts_both,
                 knows_by_certificate=cluster.knows_by_certificate,
+                is_host=self._is_host,
             )
         observed.security = self._security
         self._client_listeners = client_listeners(config, self._security)
@@ -169,21 +170,28 @@ class Node:
 
     def _load_definitions(self) -> Callable[[NodeCore, CallCounts], Coroutine[Any, Any, None]] | None:
         """Read the definitions file, if there is one, and return the function that applies it. Raises ConfigError."""
-        if (file := self._config.cluster.definitions) is None:
+        if (file := self._config.cluster.definitions) is None or self._config.parent:
             return None
-        from raftmq.server.definitions.resources import load_resources
+        from raftmq.server.definitions.rabbitmq_resources import load_any_format
         from raftmq.server.definitions.startup import apply_at_start
 
-        return partial(apply_at_start, resources=load_resources(file))
+        permissions = self._config.cluster.permissions
+        administrators = ["admin"] if permissions is None else permissions.administrators  # as 'raftmq init' names it
+        resources = load_any_format(
+            file, administrators, lambda what: _log.warning("definition skipped or changed", detail=what)
+        )
+        return partial(apply_at_start, resources=resources)
 
     def _listeners_with(self, key: str) -> list[ClientListener]:
         return [listener for listener in self._client_listeners if key in listener.ports]
 
     async def _serve_pages(self) -> None:
         """Open the HTTP ports. Raises OSError."""
+        has_amqp = any(node.has_port("amqp_port") for node in self._config.cluster.nodes)
+        management = self._management_api if has_amqp else None
         for listener in self._listeners_with("http_port"):
             console = self._console if listener.serves_console else None
-            pages = Listener(HttpFrontEnd(self._observed, console), listener.security, self._plain_text)
+            pages = Listener(HttpFrontEnd(self._observed, console, management), listener.security, self._plain_text)
             await pages.start(listener.host, listener.ports["http_port"], listener.profile)
             self._renewable.append(pages)
             self._closers.push_async_callback(pages.close, 0)
@@ -259,6 +267,11 @@ class Node:
         from raftmq.server.console.pages import Console
 
         return Console(self._observed).add_routes
+
+    def _management_api(self) -> AddRoutes:
+        from raftmq.server.management.routes import ManagementApi
+
+        return ManagementApi(self._observed).add_routes
 
     def _waiting(self, reason: str) -> None:
         self._observed.waiting = reason
@@ -374,8 +387,10 @@ class Node:
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         if self._node_core is not None and self._driver is not None:
-            with self._driver.fatal():
+            try:
                 self._node_core.on_frame(peer, frame)
+            except Exception as error:  # noqa: BLE001  as in ``Driver.fatal``, without its cost for every frame
+                self._driver.fail(error)
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         if self._node_core is not None and self._driver is not None:
@@ -386,6 +401,12 @@ class Node:
         if self._node_core is not None and self._driver is not None:
             with self._driver.fatal():
                 self._node_core.on_peer_lost(node, boot)
+
+    def _is_host(self, node: int) -> bool:
+        """Return whether the metadata, or else the configuration, has `node` as the main process of a host."""
+        registered = None if self._node_core is None else self._node_core.controller.image.nodes.get(NodeId(node))
+        known = registered or self._config.cluster.find(node)
+        return known is not None and not known.parent
 
     def _has_removed(self, node: NodeId) -> bool:
         return self._node_core is not None and self._node_core.has_removed(node)

@@ -1093,6 +1093,7 @@ class NodeInfo(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     FENCED_FIELD_NUMBER: _builtins.int
+    PARENT_NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     host: _builtins.str
     """Where clients reach it."""
@@ -1100,6 +1101,8 @@ class NodeInfo(_message.Message):
     rack: _builtins.str
     fenced: _builtins.bool
     """Its session with the controller lapsed, or it has none."""
+    parent_node_id: _builtins.int
+    """For an additional process of a host, the node id of the host's main process. Otherwise 0."""
     def __init__(
         self,
         *,
@@ -1108,10 +1111,11 @@ class NodeInfo(_message.Message):
         port: _builtins.int = ...,
         rack: _builtins.str = ...,
         fenced: _builtins.bool = ...,
+        parent_node_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fenced", b"fenced", "host", b"host", "node_id", b"node_id", "port", b"port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fenced", b"fenced", "host", b"host", "node_id", b"node_id", "parent_node_id", b"parent_node_id", "port", b"port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1183,6 +1187,7 @@ class TopicInfo(_message.Message):
     AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
     UNUSED_FIELD_NUMBER: _builtins.int
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.int
     replication_factor: _builtins.int
@@ -1208,6 +1213,8 @@ class TopicInfo(_message.Message):
     """As in CreateTopicRequest."""
     sqs_settings: _builtins.str
     """As in CreateTopicRequest."""
+    mirror_source: _builtins.str
+    """As in CreateTopicRequest. It is empty once the topic has been promoted."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
     @_builtins.property
@@ -1258,10 +1265,11 @@ class TopicInfo(_message.Message):
         amqp_settings: _builtins.str = ...,
         unused: _duration_pb2.Duration | None = ...,
         sqs_settings: _builtins.str = ...,
+        mirror_source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
@@ -1430,10 +1438,13 @@ class GetServerInfoResponse(_message.Message):
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
       `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
-      CreateVirtualHost, DeleteVirtualHost, ListVirtualHosts and RESOURCE_KIND_BINDING;
+      CreateVirtualHost, DeleteVirtualHost, ListVirtualHosts, RESOURCE_KIND_BINDING and
+      `ListRulesRequest.include_bindings`;
+      SetPolicy, DeletePolicy, ListPolicies and `QueueGroupInfo.effective_settings`;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
       AlterScramCredentials and `User.scram_credentials`;
+      the Mirrors service, and `mirror_source` of topics;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     """
     boot_count: _builtins.int

@@ -19,6 +19,7 @@ from tests.hostile.access_rows import access_rows
 from tests.hostile.backup_rows import backup_rows
 from tests.hostile.exchange_rows import exchange_requests
 from tests.hostile.group_rows import group_rows
+from tests.hostile.mirror_rows import mirror_rows
 from tests.hostile.monitoring_rows import monitoring_rows
 from tests.hostile.node import CANARY_ID, METHODS, TOPIC, bodies
 from tests.hostile.rows import BAD_CLEANUPS, BAD_DEPTHS, Row, filled, row
@@ -143,6 +144,23 @@ def names() -> Iterator[Row]:
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
+
+
+def policies() -> Iterator[Row]:
+    for what, field, policy in (
+        ("no name", "name", {"name": ""}),
+        ("a name with a newline", "name", {"name": "a\nb"}),
+        ("an unbalanced pattern", "pattern", {"pattern": "(a"}),
+        ("a pattern with exponentially many states", "pattern", {"pattern": "a.{40}b"}),
+        ("an unknown target", "apply_to", {"apply_to": "topics"}),
+        ("deeply nested JSON", "definition", {"definition": "[" * 4_000}),
+        ("an unknown key", "definition", {"definition": '{"max-lenght": 1}'}),
+        ("a negative limit", "definition", {"definition": '{"max-length": -1}'}),
+    ):
+        request = admin_pb2.SetPolicyRequest(policy={"name": "p", "pattern": "^none$", **policy})
+        yield row(f"{ADMIN}/SetPolicy", what, request, "INVALID_ARGUMENT", f"policy.{field}")
+    yield row(f"{ADMIN}/DeletePolicy", "no name", admin_pb2.DeletePolicyRequest(), "INVALID_ARGUMENT", "name")
+    yield row(f"{ADMIN}/DeletePolicy", "an unknown name", admin_pb2.DeletePolicyRequest(name="x"), "NOT_FOUND", "name")
 
 
 def quotas() -> Iterator[Row]:
@@ -603,10 +621,12 @@ def peers() -> Iterator[Row]:
 ROWS = [
     *unparsable(), *too_many_parts(), *names(), *topics(), *described_producers(), *alterations(), *deleted_records(),
     *fetches(), *produced(), *subscribes(), *operations(), *exchanges(), *peers(), *quotas(), *group_rows(),
+    *policies(),
     *backup_rows(),
     *rule_rows(),
     *monitoring_rows(),
     *transaction_rows(),
+    *mirror_rows(),
     *access_rows(),
     *(Row(*parts) for parts in queue_rows.rows(TOPIC)),
 ]  # fmt: skip

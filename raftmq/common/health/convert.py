@@ -34,7 +34,7 @@ Described = TypeVar("Described")
 
 
 def node(wire: broker_pb2.NodeInfo) -> NodeDescription:
-    return NodeDescription(wire.node_id, wire.host, wire.port, wire.rack, wire.fenced)
+    return NodeDescription(wire.node_id, wire.host, wire.port, wire.rack, wire.fenced, wire.parent_node_id)
 
 
 def partition(wire: broker_pb2.PartitionInfo) -> PartitionDescription:
@@ -56,6 +56,7 @@ def topic(wire: broker_pb2.TopicInfo) -> TopicDescription:
         partitions=tuple(partition(p) for p in sorted(wire.partitions, key=lambda p: p.partition)),
         replication_factor=wire.replication_factor,
         version=wire.version,
+        mirror_source=wire.mirror_source,
         **settings,
     )
 

@@ -36,6 +36,8 @@ class TopicDescription(TopicSettings, _TopicLayout):
 
     version: int = 0
     """Starts at 1, and grows whenever the settings are altered."""
+    mirror_source: str = ""
+    """The cluster and topic that this read-only topic is copied from, or "" if it is not mirrored."""
 
 
 @frozen
@@ -46,6 +48,8 @@ class NodeDescription:
     rack: str
     fenced: bool
     """Whether the node has no session with the controller, or its session has expired."""
+    parent_node_id: int = 0
+    """For an additional process of a host, the node id of the host's main process. Otherwise 0."""
 
     def __str__(self) -> str:
         return f"node {self.node_id} at {self.host}:{self.port}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 from enum import IntEnum
 from typing import Any, get_args
 
@@ -18,8 +18,10 @@ from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId,
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.common.schema import Schema
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
-from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
+from raftmq.core.metadata.policies import PolicyEvent
+from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import UserEvent
 from raftmq.core.metadata.virtual_hosts import VirtualHostEvent
@@ -48,6 +50,13 @@ class NodeRegistered:
     """The node's rack, or "" if it has none."""
     max_cluster_version: int
     """Highest version of commands and events that the node understands."""
+    parent: NodeId = field(default=NodeId(0), kw_only=True)
+    """For an additional process of a host, the host's main process. Otherwise 0."""
+
+    @property
+    def host_id(self) -> NodeId:
+        """The id of the main process on this node's host."""
+        return self.parent or self.id.node
 
 
 @frozen
@@ -96,6 +105,14 @@ class PartitionsAdded:
     topic_id: int
     partitions: tuple[PartitionAssigned, ...]
     wall_ms: int
+
+
+@frozen
+class MirrorSourceSet:
+    """A new topic became a mirror of `source`, or was promoted if `source` is empty. Its version rises by one."""
+
+    topic_id: int
+    source: str
 
 
 @frozen
@@ -220,6 +237,7 @@ Event = (
     | TopicCreated
     | TopicAltered
     | PartitionsAdded
+    | MirrorSourceSet
     | TopicDeleted
     | ProducerIdsAllocated
     | ClusterVersionRaised
@@ -231,6 +249,8 @@ Event = (
     | OperationEnded
     | QueueGroupEvent
     | ExchangeEvent
+    | PolicyEvent
+    | PolicyApplied
     | QuotaEvent
     | UserEvent
     | RulesSet
@@ -277,6 +297,7 @@ _SETTINGS: dict[type[Event], tuple[Schema[Any], str]] = {
     TopicCreated: (TOPIC_SETTINGS, "a topic"),
     TopicAltered: (TOPIC_SETTINGS, "a topic"),
     QueueGroupSet: (QUEUE_GROUP_SETTINGS, "a queue group"),
+    QueueGroupOverridden: (QUEUE_GROUP_SETTINGS, "a queue group"),
 }
 _KINDS: dict[type[Event], str] = {
     TopicCreated: "a topic",
@@ -291,7 +312,7 @@ def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
     name, fields = _FIELDS[type(event)], to_fields(event)
     fields.pop("settings", None)
     message = storage_pb2.MetadataEvent(**{name: fields})
-    if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet):
+    if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet | QueueGroupOverridden):
         _SETTINGS[type(event)][0].to_log(event.settings, getattr(message, name))
     return message
 

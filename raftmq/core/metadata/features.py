@@ -23,10 +23,20 @@ from raftmq.common.auth.rules import VHOST_SEPARATOR, Resource, Rule
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.core.metadata.acls import RulesSet
-from raftmq.core.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
+from raftmq.core.metadata.applied_policy import PolicyApplied
+from raftmq.core.metadata.events import (
+    ClusterVersionRaised,
+    Event,
+    MirrorSourceSet,
+    NodeRegistered,
+    PartitionsAdded,
+    TopicAltered,
+    TopicCreated,
+)
 from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.policies import PolicyEvent
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
 from raftmq.core.metadata.virtual_hosts import VirtualHostEvent
@@ -49,7 +59,7 @@ BROUGHT = {
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
     12: "queues and topics of the clients of SQS and SNS, access keys",
-    13: "virtual hosts, metadata snapshots, and the corrected rules for queues, log compaction and timers",
+    13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -80,6 +90,7 @@ RABBITMQ_USERS = 13  # users may have a password hash from RabbitMQ, and ACL rul
 LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
 REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 CONSUMER_TIMEOUTS = 13  # the stored declaration of an AMQP queue may have ``x-consumer-timeout``
+POLICIES = 13  # the cluster may have policies, which override the settings of queues and exchanges
 SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
@@ -90,7 +101,9 @@ KAFKA_SEQUENCES = 13  # Kafka sequence numbers may wrap around, and an expired p
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
 REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of ``records.batch.MIRRORED_VERSION``
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
+PROCESSES = 13  # a node may register as an additional process of a host
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
@@ -107,6 +120,12 @@ def needed_for(event: Event) -> int:
         return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, PolicyEvent | PolicyApplied | QueueGroupOverridden):
+        return POLICIES
+    if isinstance(event, NodeRegistered) and event.parent:
+        return PROCESSES
+    if isinstance(event, MirrorSourceSet):
+        return MIRRORS
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):

@@ -16,6 +16,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
     ExchangeEvent,
@@ -26,6 +27,7 @@ from raftmq.core.metadata.exchanges import (
     without_ways_to,
 )
 from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_changes, without
+from raftmq.core.metadata.policies import PolicyEvent, PolicySet, RankedPolicies, index_policies, replay_policy
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
@@ -80,6 +82,15 @@ class TopicRecord:
     version: int = 1
     """Rises by one whenever the settings are altered, or partitions are added."""
     kind: TopicKind = TopicKind.RECORDS
+    mirror_source: str = ""
+    """Identifies the topic that this one mirrors. Unless it is empty, only a mirror can write to this topic."""
+    policy: AppliedPolicy | None = None
+
+    @property
+    def unused_ms(self) -> int:
+        """The idle time after which the topic is deleted, by its own setting or a policy, or 0 if it never is."""
+        own, given = self.settings.unused_ms, 0 if self.policy is None else self.policy.unused_ms
+        return min(own or given, given or own)
 
     @property
     def replicas(self) -> int:
@@ -198,6 +209,7 @@ class MetadataImage:
     exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
     """The topics and exchanges that bindings and alternates name all exist."""
     virtual_hosts: VirtualHosts = field(default_factory=_empty)
+    policies: Mapping[str, PolicySet] = field(default_factory=_empty)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
     topic_names: Mapping[int, str] = field(default_factory=_empty)
@@ -208,6 +220,7 @@ class MetadataImage:
     ways: Ways = field(default_factory=_empty)
     """The bindings and alternates that lead to each topic and exchange."""
     binding_count: int = 0
+    ranked_policies: RankedPolicies = field(default_factory=_empty)
 
     def topic_by_id(self, topic_id: int) -> TopicRecord | None:
         name = self.topic_names.get(topic_id)
@@ -299,7 +312,11 @@ class MetadataImage:
             return replace(self, rules=with_rules(self.rules, event.rules))
         if isinstance(event, ExchangeEvent):
             return replay_exchange(self, event)
+        if isinstance(event, PolicyEvent):
+            return replay_policy(self, event)
         match event:
+            case PolicyApplied():
+                return self._apply_policy(event)
             case events.NodeRegistered():
                 return self._register(event)
             case events.NodeFenced(node) | events.NodeUnfenced(node):
@@ -313,6 +330,9 @@ class MetadataImage:
             case events.TopicAltered(topic_id, settings):
                 topic = self._topic(topic_id, "altered")
                 return self._with_topic(replace(topic, settings=settings, version=topic.version + 1))
+            case events.MirrorSourceSet(topic_id, source):
+                topic = self._topic(topic_id, "mirrored")
+                return self._with_topic(replace(topic, mirror_source=source, version=topic.version + 1))
             case events.PartitionsAdded():
                 return self._add_partitions(event)
             case events.TopicDeleted(topic_id):
@@ -356,6 +376,7 @@ class MetadataImage:
             topic_names=SharedMap({topic.topic_id: name for name, topic in self.topics.items()}),
             loads=_loaded({}, (partition for _, partition in self.partitions())),
             queue_groups_by_topic=SharedMap(by_topic),
+            ranked_policies=index_policies(self.policies.values()),
             ways=index_ways(self.exchanges.values()),
             binding_count=sum(len(exchange.bindings) for exchange in self.exchanges.values()),
         )
@@ -379,6 +400,7 @@ class MetadataImage:
             sorted(self.queue_groups.items()),
             self.next_queue_group_id,
             sorted(self.exchanges.items()),
+            sorted(self.policies.items()),
             sorted(self.quotas.items()),
             *sorted(self.virtual_hosts.items()),
             self.users.content(),
@@ -389,12 +411,22 @@ class MetadataImage:
     def _register(self, event: events.NodeRegistered) -> MetadataImage:
         known = self.nodes.get(event.id.node)
         registration = _fields_of(event)
-        # A new node is not fenced: its registration shows that it is running.
-        node = NodeRecord(**registration, fenced=False) if known is None else replace(known, **registration)
+        if known is None:
+            # A new node is not fenced: its registration shows that it is running. A drained host stays drained.
+            parent = self.nodes.get(event.parent)
+            node = NodeRecord(**registration, fenced=False, leaving=parent is not None and parent.leaving)
+        else:
+            node = replace(known, **registration)
         return replace(self, nodes=with_changes(self.nodes, {event.id.node: node}))
 
     def _with_node(self, node: NodeId, **changes: Any) -> MetadataImage:
         return replace(self, nodes=with_changes(self.nodes, {node: replace(self.nodes[node], **changes)}))
+
+    def _with_leaving(self, node: NodeId, leaving: bool) -> MetadataImage:
+        """Mark a node and its additional processes as drained, or as in service."""
+        covered = {number: known for number, known in self.nodes.items() if node in (number, known.parent)}
+        changed = {number: replace(known, leaving=leaving) for number, known in covered.items()}
+        return replace(self, nodes=with_changes(self.nodes, changed))
 
     def _create(self, event: events.TopicCreated) -> MetadataImage:
         fits(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
@@ -425,6 +457,12 @@ class MetadataImage:
 
     def _with_topic(self, topic: TopicRecord) -> MetadataImage:
         return replace(self, topics=with_changes(self.topics, {topic.name: topic}))
+
+    def _apply_policy(self, event: PolicyApplied) -> MetadataImage:
+        if not event.exchange:
+            return self._with_topic(replace(self._topic(event.topic_id, "given a policy"), policy=event.policy))
+        exchange = replace(present(self.exchanges.get(event.exchange), event), policy=event.policy)
+        return replace(self, exchanges=with_changes(self.exchanges, {exchange.name: exchange}))
 
     def _topic(self, topic_id: int, what: str) -> TopicRecord:
         topic = self.topic_by_id(topic_id)
@@ -467,7 +505,7 @@ class MetadataImage:
                 return image
             # The node reports the new disk's boot count when it registers.
             return image._with_node(event.node, id=event.replica, boot_count=BootCount(0))
-        return image._with_node(event.node, leaving=event.kind is OperationKind.DRAIN_NODE)
+        return image._with_leaving(event.node, event.kind is OperationKind.DRAIN_NODE)
 
     def _begin_move(self, move: events.MoveBegun) -> MetadataImage:
         partition = self._known(move, move.group)
@@ -487,7 +525,7 @@ class MetadataImage:
         state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
         image = self._with_operation(replace(known, state=state, reason=event.reason, ended_ms=event.wall_ms))
         if event.is_cancelled and known.kind is OperationKind.DRAIN_NODE and known.node in self.nodes:
-            return image._with_node(known.node, leaving=False)
+            return image._with_leaving(known.node, False)
         return image
 
     def _with_operation(self, operation: OperationRecord) -> MetadataImage:

@@ -109,6 +109,7 @@ class MetadataNode(_message.Message):
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     FENCED_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
     boot_count: _builtins.int
     host: _builtins.str
     client_port: _builtins.int
@@ -119,6 +120,7 @@ class MetadataNode(_message.Message):
     max_cluster_version: _builtins.int
     fenced: _builtins.bool
     leaving: _builtins.bool
+    parent: _builtins.int
     @_builtins.property
     def id(self) -> _peer_pb2.ReplicaId: ...
     def __init__(
@@ -135,10 +137,11 @@ class MetadataNode(_message.Message):
         max_cluster_version: _builtins.int = ...,
         fenced: _builtins.bool = ...,
         leaving: _builtins.bool = ...,
+        parent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "fenced", b"fenced", "host", b"host", "http_port", b"http_port", "id", b"id", "leaving", b"leaving", "max_cluster_version", b"max_cluster_version", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "fenced", b"fenced", "host", b"host", "http_port", b"http_port", "id", b"id", "leaving", b"leaving", "max_cluster_version", b"max_cluster_version", "parent", b"parent", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -154,6 +157,8 @@ class MetadataTopicRow(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -161,6 +166,11 @@ class MetadataTopicRow(_message.Message):
     """A serialized TopicAltered in which only the settings are set."""
     version: _builtins.int
     kind: _builtins.int
+    mirror_source: _builtins.str
+    @_builtins.property
+    def policy(self) -> _storage_pb2.AppliedPolicy:
+        """Unset if no policy applies."""
+
     def __init__(
         self,
         *,
@@ -170,10 +180,12 @@ class MetadataTopicRow(_message.Message):
         settings: _builtins.bytes = ...,
         version: _builtins.int = ...,
         kind: _builtins.int = ...,
+        policy: _storage_pb2.AppliedPolicy | None = ...,
+        mirror_source: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -284,6 +296,7 @@ class MetadataQueueGroupRow(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ADDED_FROM_FIELD_NUMBER: _builtins.int
+    OVERRIDDEN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
@@ -291,6 +304,8 @@ class MetadataQueueGroupRow(_message.Message):
     """A serialized QueueGroupSet in which only the settings are set."""
     version: _builtins.int
     added_from: _builtins.int
+    overridden: _builtins.bytes
+    """The group's own settings, in the form of `settings`. Unset unless a policy overrides them."""
     def __init__(
         self,
         *,
@@ -300,12 +315,15 @@ class MetadataQueueGroupRow(_message.Message):
         settings: _builtins.bytes = ...,
         version: _builtins.int = ...,
         added_from: _builtins.int = ...,
+        overridden: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_overridden", b"_overridden", "overridden", b"overridden"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_from", b"added_from", "id", b"id", "name", b"name", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_overridden", b"_overridden", "added_from", b"added_from", "id", b"id", "name", b"name", "overridden", b"overridden", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__overridden: _TypeAlias = _typing.Literal["overridden"]  # noqa: Y015
+    _WhichOneofArgType__overridden: _TypeAlias = _typing.Literal["_overridden", b"_overridden"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__overridden) -> _WhichOneofReturnType__overridden | None: ...
 
 Global___MetadataQueueGroupRow: _TypeAlias = MetadataQueueGroupRow  # noqa: Y015
 
@@ -318,12 +336,17 @@ class MetadataExchangeRow(_message.Message):
     ALTERNATE_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
     NEXT_POSITION_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     kind: _builtins.int
     alternate: _builtins.str
     label: _builtins.str
     next_position: _builtins.int
     """The position that the next binding of the exchange gets."""
+    @_builtins.property
+    def policy(self) -> _storage_pb2.AppliedPolicy:
+        """Unset if no policy applies."""
+
     def __init__(
         self,
         *,
@@ -332,10 +355,11 @@ class MetadataExchangeRow(_message.Message):
         alternate: _builtins.str = ...,
         label: _builtins.str = ...,
         next_position: _builtins.int = ...,
+        policy: _storage_pb2.AppliedPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

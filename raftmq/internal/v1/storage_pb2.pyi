@@ -441,6 +441,7 @@ class AppliedRow(_message.Message):
     TRANSACTIONS_FROM_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
     IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
+    MIRROR_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     next_offset: _builtins.int
     log_tick: _builtins.int
@@ -461,6 +462,10 @@ class AppliedRow(_message.Message):
     def fold(self) -> Global___FoldCommand:
         """How far the log is compacted; unset: it never was."""
 
+    @_builtins.property
+    def mirror(self) -> Global___MirrorState:
+        """Unset unless the partition was mirrored. Since cluster version 13."""
+
     def __init__(
         self,
         *,
@@ -475,14 +480,60 @@ class AppliedRow(_message.Message):
         transactions_from: _builtins.int = ...,
         fold: Global___FoldCommand | None = ...,
         ids_purged_below: _builtins.int = ...,
+        mirror: Global___MirrorState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "mirror", b"mirror", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "next_offset", b"next_offset", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AppliedRow: _TypeAlias = AppliedRow  # noqa: Y015
+
+@_typing.final
+class MirrorState(_message.Message):
+    """See raftmq/core/partition/mirror.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
+    IS_FENCED_FIELD_NUMBER: _builtins.int
+    end_offset: _builtins.int
+    source_end_offset: _builtins.int
+    wall_ms: _builtins.int
+    is_fenced: _builtins.bool
+    def __init__(
+        self,
+        *,
+        end_offset: _builtins.int = ...,
+        source_end_offset: _builtins.int = ...,
+        wall_ms: _builtins.int = ...,
+        is_fenced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "is_fenced", b"is_fenced", "source_end_offset", b"source_end_offset", "wall_ms", b"wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MirrorState: _TypeAlias = MirrorState  # noqa: Y015
+
+@_typing.final
+class FenceMirrorCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FenceMirrorCommand: _TypeAlias = FenceMirrorCommand  # noqa: Y015
 
 @_typing.final
 class AbortedTransactionRow(_message.Message):
@@ -519,6 +570,7 @@ class PartitionCommand(_message.Message):
     WINDOW_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
+    FENCE_MIRROR_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
         """Time passes without records: proposed only when something is due."""
@@ -539,6 +591,10 @@ class PartitionCommand(_message.Message):
     def queue(self) -> _queues_pb2.QueueCommand:
         """Requests to queue groups."""
 
+    @_builtins.property
+    def fence_mirror(self) -> Global___FenceMirrorCommand:
+        """Version 10: the partition accepts no more mirrored batches."""
+
     def __init__(
         self,
         *,
@@ -547,12 +603,13 @@ class PartitionCommand(_message.Message):
         window: Global___WindowCommand | None = ...,
         fold: Global___FoldCommand | None = ...,
         queue: _queues_pb2.QueueCommand | None = ...,
+        fence_mirror: Global___FenceMirrorCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "fence_mirror"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -772,6 +829,7 @@ class MetadataEvent(_message.Message):
     OPERATION_ENDED_FIELD_NUMBER: _builtins.int
     TOPIC_ALTERED_FIELD_NUMBER: _builtins.int
     PARTITIONS_ADDED_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_SET_FIELD_NUMBER: _builtins.int
     QUEUE_GROUP_SET_FIELD_NUMBER: _builtins.int
     QUEUE_GROUP_DELETED_FIELD_NUMBER: _builtins.int
     EXCHANGE_DECLARED_FIELD_NUMBER: _builtins.int
@@ -781,6 +839,10 @@ class MetadataEvent(_message.Message):
     EXCHANGE_RELABELLED_FIELD_NUMBER: _builtins.int
     VIRTUAL_HOST_CREATED_FIELD_NUMBER: _builtins.int
     VIRTUAL_HOST_DELETED_FIELD_NUMBER: _builtins.int
+    POLICY_SET_FIELD_NUMBER: _builtins.int
+    POLICY_DELETED_FIELD_NUMBER: _builtins.int
+    POLICY_APPLIED_FIELD_NUMBER: _builtins.int
+    QUEUE_GROUP_OVERRIDDEN_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_SET_FIELD_NUMBER: _builtins.int
     CLIENT_QUOTA_DELETED_FIELD_NUMBER: _builtins.int
     USER_SET_FIELD_NUMBER: _builtins.int
@@ -822,6 +884,8 @@ class MetadataEvent(_message.Message):
     @_builtins.property
     def partitions_added(self) -> Global___PartitionsAdded: ...
     @_builtins.property
+    def mirror_source_set(self) -> Global___MirrorSourceSet: ...
+    @_builtins.property
     def queue_group_set(self) -> Global___QueueGroupSet: ...
     @_builtins.property
     def queue_group_deleted(self) -> Global___QueueGroupDeleted: ...
@@ -839,6 +903,16 @@ class MetadataEvent(_message.Message):
     def virtual_host_created(self) -> Global___VirtualHostCreated: ...
     @_builtins.property
     def virtual_host_deleted(self) -> Global___VirtualHostDeleted: ...
+    @_builtins.property
+    def policy_set(self) -> Global___PolicySet: ...
+    @_builtins.property
+    def policy_deleted(self) -> Global___PolicyDeleted: ...
+    @_builtins.property
+    def policy_applied(self) -> Global___PolicyApplied: ...
+    @_builtins.property
+    def queue_group_overridden(self) -> Global___QueueGroupSet:
+        """Only the id and the settings are set."""
+
     @_builtins.property
     def client_quota_set(self) -> Global___ClientQuotaSet: ...
     @_builtins.property
@@ -877,6 +951,7 @@ class MetadataEvent(_message.Message):
         operation_ended: Global___OperationEnded | None = ...,
         topic_altered: Global___TopicAltered | None = ...,
         partitions_added: Global___PartitionsAdded | None = ...,
+        mirror_source_set: Global___MirrorSourceSet | None = ...,
         queue_group_set: Global___QueueGroupSet | None = ...,
         queue_group_deleted: Global___QueueGroupDeleted | None = ...,
         exchange_declared: Global___ExchangeDeclared | None = ...,
@@ -886,6 +961,10 @@ class MetadataEvent(_message.Message):
         exchange_relabelled: Global___ExchangeRelabelled | None = ...,
         virtual_host_created: Global___VirtualHostCreated | None = ...,
         virtual_host_deleted: Global___VirtualHostDeleted | None = ...,
+        policy_set: Global___PolicySet | None = ...,
+        policy_deleted: Global___PolicyDeleted | None = ...,
+        policy_applied: Global___PolicyApplied | None = ...,
+        queue_group_overridden: Global___QueueGroupSet | None = ...,
         client_quota_set: Global___ClientQuotaSet | None = ...,
         client_quota_deleted: Global___ClientQuotaDeleted | None = ...,
         user_set: Global___UserSet | None = ...,
@@ -897,11 +976,11 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -994,6 +1073,131 @@ class VirtualHostDeleted(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VirtualHostDeleted: _TypeAlias = VirtualHostDeleted  # noqa: Y015
+
+@_typing.final
+class PolicySet(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    APPLY_TO_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    IS_OPERATOR_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    pattern: _builtins.str
+    definition: _builtins.str
+    """A JSON object."""
+    apply_to: _builtins.str
+    priority: _builtins.int
+    is_operator: _builtins.bool
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        pattern: _builtins.str = ...,
+        definition: _builtins.str = ...,
+        apply_to: _builtins.str = ...,
+        priority: _builtins.int = ...,
+        is_operator: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_to", b"apply_to", "definition", b"definition", "is_operator", b"is_operator", "name", b"name", "pattern", b"pattern", "priority", b"priority", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicySet: _TypeAlias = PolicySet  # noqa: Y015
+
+@_typing.final
+class PolicyDeleted(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    IS_OPERATOR_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    is_operator: _builtins.bool
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        is_operator: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_operator", b"is_operator", "name", b"name", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyDeleted: _TypeAlias = PolicyDeleted  # noqa: Y015
+
+@_typing.final
+class PolicyApplied(_message.Message):
+    """The policies that now apply to a topic or, if `exchange` is set, to an exchange."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    EXCHANGE_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    exchange: _builtins.str
+    @_builtins.property
+    def policy(self) -> Global___AppliedPolicy:
+        """Unset if no policy applies."""
+
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.int = ...,
+        exchange: _builtins.str = ...,
+        policy: Global___AppliedPolicy | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exchange", b"exchange", "policy", b"policy", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyApplied: _TypeAlias = PolicyApplied  # noqa: Y015
+
+@_typing.final
+class AppliedPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OPERATOR_NAME_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    UNUSED_MS_FIELD_NUMBER: _builtins.int
+    ALTERNATE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    operator_name: _builtins.str
+    definition: _builtins.str
+    """The merged definitions, as a JSON object."""
+    unused_ms: _builtins.int
+    alternate: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        operator_name: _builtins.str = ...,
+        definition: _builtins.str = ...,
+        unused_ms: _builtins.int = ...,
+        alternate: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "definition", b"definition", "name", b"name", "operator_name", b"operator_name", "unused_ms", b"unused_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppliedPolicy: _TypeAlias = AppliedPolicy  # noqa: Y015
 
 @_typing.final
 class UserSet(_message.Message):
@@ -1268,6 +1472,7 @@ class NodeRegistered(_message.Message):
     RACK_FIELD_NUMBER: _builtins.int
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     PEER_HOST_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
     boot_count: _builtins.int
     host: _builtins.str
     client_port: _builtins.int
@@ -1277,6 +1482,8 @@ class NodeRegistered(_message.Message):
     max_cluster_version: _builtins.int
     """Highest version of commands that this node understands."""
     peer_host: _builtins.str
+    parent: _builtins.int
+    """For an additional process of a host, the node id of the host's main process."""
     @_builtins.property
     def id(self) -> _peer_pb2.ReplicaId: ...
     def __init__(
@@ -1291,10 +1498,11 @@ class NodeRegistered(_message.Message):
         rack: _builtins.str = ...,
         max_cluster_version: _builtins.int = ...,
         peer_host: _builtins.str = ...,
+        parent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "host", b"host", "http_port", b"http_port", "id", b"id", "max_cluster_version", b"max_cluster_version", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "client_port", b"client_port", "host", b"host", "http_port", b"http_port", "id", b"id", "max_cluster_version", b"max_cluster_version", "parent", b"parent", "peer_host", b"peer_host", "peer_port", b"peer_port", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1460,6 +1668,30 @@ class TopicCreated(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
 Global___TopicCreated: _TypeAlias = TopicCreated  # noqa: Y015
+
+@_typing.final
+class MirrorSourceSet(_message.Message):
+    """Since cluster version 13. An empty source promotes the topic."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    source: _builtins.str
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.int = ...,
+        source: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MirrorSourceSet: _TypeAlias = MirrorSourceSet  # noqa: Y015
 
 @_typing.final
 class TopicAltered(_message.Message):

@@ -24,12 +24,14 @@ from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, Routing
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.mirrors import MirrorService
 from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.record_search import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
 from raftmq.node.broker.operations import BackupService, OperationService
 from raftmq.node.broker.plans.service import PlanService
+from raftmq.node.broker.policies import PolicyMethods
 from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
@@ -42,6 +44,7 @@ from raftmq.node.broker.queues.worker_stream import serve_work
 from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.broker.virtual_hosts import VirtualHostMethods
 from raftmq.node.controller.operation_driver import Operations
+from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
@@ -58,6 +61,7 @@ def register_services(
     copies: LogCopies,
     operations: Operations,
     recovery: Recovery,
+    rollout: PolicyRollout,
     coordinator: Coordinator,
     transactions: TransactionCoordinator,
     activity: Activity,
@@ -84,6 +88,7 @@ def register_services(
         **ClusterService(view, store, nodes, health, security).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),
+        **PolicyMethods(view, rollout).entries(),
         **SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
         **ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
@@ -93,6 +98,7 @@ def register_services(
         **ExchangeService(view, publishing, dispatcher).entries(),
         **groups.entries(),
         **PollMethod(view, dispatcher, rng).entries(),
+        **MirrorService(view, dispatcher, queue_groups, clock).entries(),
         **BackupService(view, copies).entries(),
         **MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
         **SearchMethods(view, dispatcher).entries(),

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition, numbers_by_topic
 from raftmq.core.metadata.image import TopicRecord
@@ -37,7 +38,6 @@ from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, authorized_member
 from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.kafka.topic_patterns import TopicPattern
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:

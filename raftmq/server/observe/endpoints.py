@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
-from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.registry import Collector, CollectorRegistry
+from prometheus_client.registry import CollectorRegistry
 
 from raftmq.common.auth.callers import ANONYMOUS, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.processes import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
+from raftmq.server.observe.exposition import render
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX
 from raftmq.server.observe.metric_collector import collect
@@ -38,8 +40,8 @@ AddRoutes = Callable[[web.UrlDispatcher], None]
 class Pages:
     """Serves the metrics and health endpoints of one node."""
 
-    def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
-        """Create the pages. `further` adds the routes of other pages."""
+    def __init__(self, observed: NodeParts, further: AddRoutes | None = None, api: AddRoutes | None = None) -> None:
+        """Create the pages. `further` adds the routes of the console, and `api` those of the management API."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
@@ -47,6 +49,7 @@ class Pages:
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
+        self._api = api
 
     def application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
@@ -54,6 +57,8 @@ class Pages:
         routes.add_get("/metrics", self._admitted(self._metrics))
         routes.add_get("/healthz", self._healthz)
         routes.add_get("/readyz", self._readyz)
+        if self._api is not None:
+            self._api(routes)
         if self._further is None:
             routes.add_get("/", _console_is_off)
         else:
@@ -129,20 +134,7 @@ class Pages:
 
     def _render(self, readings: Readings) -> bytes:
         _disk(readings, self._observed.config.data_directory)
-        return generate_latest(_Scrape(readings, self._own))
-
-
-class _Scrape(CollectorRegistry):
-    """One Prometheus scrape: the node's metrics, and the standard process metrics of the Prometheus client library."""
-
-    def __init__(self, readings: Readings, own: Collector) -> None:
-        super().__init__()
-        self._readings = readings
-        self._process = own
-
-    def collect(self) -> Iterator[Family]:
-        yield from self._readings.families()
-        yield from self._process.collect()
+        return render(readings) + generate_latest(self._own)
 
 
 async def _console_is_off(_request: web.Request) -> web.Response:
@@ -165,9 +157,13 @@ def _disk(readings: Readings, directory: Path) -> None:
 
 
 def _size(directory: Path) -> int:
-    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile."""
+    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile.
+
+    The directories of additional processes are left out, because each process reports its own.
+    """
     total = 0
-    for path in directory.rglob("*"):
+    own = [path for path in directory.glob("*") if not node_of_directory(path.name)]
+    for path in chain(own, *(path.rglob("*") for path in own)):
         try:
             total += path.lstat().st_size
         except FileNotFoundError:

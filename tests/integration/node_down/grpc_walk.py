@@ -84,6 +84,7 @@ async def walk(address: str, existing_topic: str, down: int) -> set[str]:
             await _consumer_groups(call, topic)
             await _transactions(call, topic)
             await _exchanges(call, topic)
+        await _mirrors(call)
         await _access(call)
         await _cluster(call, existing_topic, down)
         await _backup(call)
@@ -102,6 +103,9 @@ async def _topics(call: Caller) -> None:
     await call("Admin.CreateVirtualHost", name="staging")
     await call("Admin.ListVirtualHosts")
     await call("Admin.DeleteVirtualHost", name="staging")
+    await call("Admin.SetPolicy", policy={"name": "short", "pattern": "^of-", "definition": '{"max-length": 9}'})
+    await call("Admin.ListPolicies")
+    await call("Admin.DeletePolicy", name="short")
     await call("Admin.SetQuota", quota={"client_id": "limited", "requests_per_s": 10})
     await call("Admin.ListQuotas")
     await call("Admin.DeleteQuota", client_id="limited")
@@ -270,6 +274,15 @@ async def _transfer_leader(call: Caller, topic: str, up: set[int]) -> None:
     """Move the leadership of a partition to its follower. Right after an election, that is not known to be in sync."""
     leader = (await call("Admin.DescribeTopic", name=topic)).topic.partitions[0].leader_node_id
     await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=min(up - {leader}))
+
+
+async def _mirrors(call: Caller) -> None:
+    await call("Admin.CreateTopic", name="mirrored", partitions=2, mirror_source="another cluster")
+    await call("Mirrors.AppendMirrored", topic="mirrored", partition=0, end_offset=5)
+    await call("Mirrors.ReportSource", topic="mirrored", partition=0, source_end_offset=7)
+    assert (await call("Mirrors.DescribeMirror", topic="mirrored")).partitions[0].end_offset == 5
+    await call("Mirrors.FenceMirror", topic="mirrored", partition=0)
+    await call("Mirrors.PromoteTopic", topic="mirrored")
 
 
 async def _backup(call: Caller) -> None:

@@ -77,6 +77,8 @@ ADDED_PARTITIONS = Feature("added partitions", ("records in added partitions",))
 RECREATION = Feature("delete and recreate", ("records in deleted topics",))
 REPLICA_MOVES = Feature("replica moves", ("replicas of the topic moved",))
 BACKUP = Feature("backup and restore", ("records restored",))
+POLICIES = Feature("policies", ("partitions that follow a policy",), needs_one_of=QUEUE_GROUPS)
+MIRROR = Feature("mirror", ("records mirrored",))
 
 FEATURES = (
     COMPACT,
@@ -93,6 +95,8 @@ FEATURES = (
     RECREATION,
     REPLICA_MOVES,
     BACKUP,
+    POLICIES,
+    MIRROR,
 )
 
 Pair = tuple[Feature, Feature]

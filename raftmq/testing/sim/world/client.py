@@ -8,11 +8,12 @@ from random import Random
 from typing import Any, NamedTuple
 
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
 from raftmq.client.retry import RetryPolicy
 from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId
-from raftmq.errors import RaftmqError, Unavailable
+from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
@@ -23,6 +24,7 @@ from raftmq.v1 import (
     cluster_pb2_grpc,
     exchanges_pb2_grpc,
     groups_pb2_grpc,
+    mirrors_pb2_grpc,
     queue_pb2_grpc,
     transactions_pb2_grpc,
 )
@@ -58,6 +60,7 @@ class SimChannel(NodeChannel):
     cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)
     exchanges: Any = exchanges_pb2_grpc.ExchangesStub(_METHODS)
     groups: Any = groups_pb2_grpc.GroupsStub(_METHODS)
+    mirrors: Any = mirrors_pb2_grpc.MirrorsStub(_METHODS)
     queue: Any = queue_pb2_grpc.QueueStub(_METHODS)
     transactions: Any = transactions_pb2_grpc.TransactionsStub(_METHODS)
 
@@ -81,6 +84,32 @@ class SimChannel(NodeChannel):
             return await target.serve_client(method.name, data, timeout_ms)
 
         return method.read(await self._exchange(serve, timeout_ms))
+
+    async def produce(self, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+        """Send a request like ``NodeChannel.produce``. It travels as a call, so it may overtake an earlier one."""
+        return await self.call(self.broker.Produce, request, timeout_ms=timeout_ms)
+
+    def submit(self, request: Any, timeout_ms: int, done: Done) -> Abandon:
+        """Send a request like ``NodeChannel.submit``."""
+        results = [done]
+
+        def end(result: Any) -> None:
+            if results:
+                results.pop()(result)
+
+        async def send() -> None:
+            try:
+                end(await self.produce(request, timeout_ms=timeout_ms))
+            except RaftmqError as error:
+                end(error)
+
+        def abandon() -> None:
+            task.cancel()
+            end(Unavailable("the request was cancelled", outcome=Outcome.UNKNOWN))
+
+        request.timeout.FromMilliseconds(timeout_ms)
+        task = self._process.loop.create_task(send())
+        return abandon
 
     async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
         """Yield a stream's responses like ``NodeChannel.read``.
