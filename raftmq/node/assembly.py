@@ -181,6 +181,7 @@ class NodeCore(ReplicaEvents):
         links: Links,
         reader: LogReader,
         wake: Callable[[], None],
+        rearm: Callable[[], None],
         clock: Clock,
         rng: Random,
         entropy: Callable[[int], bytes] = secrets.token_bytes,
@@ -207,7 +208,9 @@ class NodeCore(ReplicaEvents):
 
         # Replicas: the Raft groups on this disk, and the partitions and queues in them.
         replica_settings = settings(config, formation.restored_ms)
-        replicas = self.replicas = ReplicaManager(self.me, replica_settings, store, links, clock, rng, wake, self)
+        replicas = self.replicas = ReplicaManager(
+            self.me, replica_settings, store, links, clock, rng, wake, self, rearm=rearm
+        )
         self.snapshots = SnapshotSender(replicas, reader, limits.snapshot_bytes_per_s)
         self.cleaner = LogCleaner(replicas, reader)
         self._expiry = Expiry(replicas, reader, clock)

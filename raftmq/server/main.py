@@ -304,6 +304,7 @@ class Node:
             links=transport,
             reader=driver,
             wake=driver.wake,
+            rearm=driver.rearm,
             clock=SystemClock(),
             rng=rng,
             security=self._security,

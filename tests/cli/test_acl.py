@@ -56,7 +56,7 @@ async def test_rules_are_allowed_denied_granted_and_revoked(command: Command) ->
 async def test_what_makes_no_sense_is_told(raftmq_command: Command) -> None:
     for arguments, reason in (
         (("allow", "billing", "reed", "--topic", "a"), "'reed' is not one of read, write"),
-        (("allow", "billing", "read"), "--topic, --group, --exchange or --cluster"),
+        (("allow", "billing", "read"), "--topic, --group, --exchange, --binding or --cluster"),
         (("grant", "billing", "producer"), "the role producer needs names: topics or exchanges"),
         (("grant", "billing", "producer", "--group", "g"), "the role producer does not apply to groups"),
         (("grant", "billing", "monitoring", "--topic", "a"), "it takes no names"),

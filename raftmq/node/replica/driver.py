@@ -152,7 +152,6 @@ class Driver:
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
-        replicas.rearm = self._arm
         self._writer.start()
         self.wake()
 
@@ -229,11 +228,12 @@ class Driver:
                 self._replicas.persisted(made)
             for order in reads:
                 self._readers.submit(self._read, order)
-            self._arm()
+            self.rearm()
         except Exception as error:  # noqa: BLE001
             self.fail(error)
 
-    def _arm(self) -> None:
+    def rearm(self) -> None:
+        """Set the timer to the next deadline of the replicas."""
         if self._stopped or self._replicas is None:
             return
         deadline = self._replicas.next_deadline()
@@ -252,7 +252,7 @@ class Driver:
         with self._fatal_errors:
             self._replicas.tick()
             if not self._round_due:
-                self._arm()
+                self.rearm()
 
     def _persisted(self, rounds: list[Round]) -> None:
         if self._stopped or self._replicas is None:

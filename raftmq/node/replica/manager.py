@@ -128,7 +128,10 @@ class ReplicaManager:
         rng: Random,
         wake: Callable[[], None],
         events: ReplicaEvents,
+        *,
+        rearm: Callable[[], None],
     ) -> None:
+        """`wake` requests a round. `rearm` is called when ``next_deadline`` may have become earlier between rounds."""
         self.me = me
         self.barriers = Barriers()
         self.heartbeats = NodeHeartbeats(
@@ -142,9 +145,7 @@ class ReplicaManager:
         self._links = LinkFlowControl(transport.has_room)
         self._clock, self._rng = clock, rng
         self._wake, self.events = wake, events
-        self.rearm = wake
-        """Called when ``next_deadline`` may have moved forward outside of a round or tick. A driver checks its timer
-        after every round, so the default is enough, but it may set something cheaper."""
+        self._rearm = rearm
         self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
         self._hosted: dict[GroupId, Replica] = {}
         self._dirty = Worklist(wake)
@@ -497,7 +498,7 @@ class ReplicaManager:
             return
         self.maintenance.tails.used(replica)
         self._deadlines.reschedule(replica)
-        self.rearm()
+        self._rearm()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which groups

@@ -153,8 +153,8 @@ class World:
         node.replicas = ReplicaManager(
             node.replica, self._settings, node.store, Link(self, node.number), self.time,
             Random(self.rng.getrandbits(64)), wake, Events(self, node),
+            rearm=lambda: None,  # the world asks for the next deadline in every step
         )  # fmt: skip
-        node.replicas.rearm = lambda: None  # the world asks for the next deadline in every step
         node.replicas.set_nodes(list(self.nodes))
         node.replicas.maintenance.apply_settings({GROUP: self._retention}, {}, self._compaction)
         node.wake = False

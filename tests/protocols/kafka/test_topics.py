@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.errors import AlreadyExists, InvalidArgument, NoLeader, PreconditionFailed
 from raftmq.node.broker import rpc
@@ -14,9 +15,13 @@ from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.topics import TopicHandlers
 from raftmq.v1 import admin_pb2, broker_pb2
 
+CALLS = SimpleNamespace(cluster_version=CLUSTER_VERSION)
+
 
 class Controller:
     """Refuses each request for a topic, a bare one with `bare`."""
+
+    calls = CALLS
 
     def __init__(self, bare: Exception) -> None:
         self._bare = bare
@@ -46,6 +51,8 @@ async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: 
 
 async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_again() -> None:
     class Nobody:
+        calls = CALLS
+
         async def call(self, _method: rpc.Rpc[Any, Any], _request: Any, _within_ms: int = 0) -> Any:
             raise NoLeader("an election takes a second or two")
 

@@ -88,7 +88,6 @@ class SimDriver:
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
-        replicas.rearm = self._arm
         self.wake()
 
     def wake(self) -> None:
@@ -139,9 +138,10 @@ class SimDriver:
             self._next()
         for order in reads:
             self._on_thread(between(self._rng, self._speed.read), self._read, order)
-        self._arm()
+        self.rearm()
 
-    def _arm(self) -> None:
+    def rearm(self) -> None:
+        """Set the timer to the next deadline of the replicas."""
         deadline = self._replicas.next_deadline()
         if self._timer is not None:
             if deadline == self._armed_for:
@@ -157,7 +157,7 @@ class SimDriver:
             return
         self._replicas.tick()
         if not self._round_due:
-            self._arm()
+            self.rearm()
 
     def _persisted(self, rounds: list[Round]) -> None:
         for done in rounds:

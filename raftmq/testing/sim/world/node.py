@@ -319,6 +319,7 @@ class NodeProcess(Process):
             links=links,
             reader=self.driver,
             wake=self.driver.wake,
+            rearm=self.driver.rearm,
             clock=self.clock,
             rng=Random(self.rng.getrandbits(64)),
             entropy=self._secrets.randbytes,
