@@ -97,7 +97,8 @@ class PutEntries:
 
 @frozen
 class TruncateFrom:
-    """Remove every entry at or after ``index``, whose first record had ``offset``."""
+    """A write operation that removes every log entry at or after ``index``. ``offset`` is the offset of the first
+    removed record."""
 
     generation: Generation
     index: LogIndex
@@ -116,8 +117,8 @@ class TrimPoint:
 
 @frozen
 class TrimBefore:
-    """Remove every entry before ``end``. ``begin`` is the present beginning of the log: earlier entries were removed
-    before.
+    """A write operation that removes the oldest entries of a log, from its current start ``begin`` up to its new start
+    ``end``.
 
     Entries that the same batch writes must be at or after ``end``.
     """
@@ -136,7 +137,8 @@ class PutReplica:
 
 @frozen
 class DropReplica:
-    """A write operation that deletes a replica and all data stored under its generation."""
+    """A write operation that deletes one stored copy of a replica's data, identified by ``generation``. The replica's
+    metadata is deleted too if it refers to that copy."""
 
     group: GroupId
     generation: Generation
@@ -193,7 +195,8 @@ class BatchRow:
         return row.with_gaps() if entry.version == MIRRORED_VERSION else row
 
     def with_gaps(self) -> BatchRow:
-        """Tell records from offsets in a row that was built from a log entry, whose `count` is a number of offsets."""
+        """Return this batch with its true record count if its offsets have gaps. Use it for a batch built from a log
+        entry, whose `count` includes the gaps."""
         try:
             header = types_pb2.BatchHeader.FromString(self.header)
         except DecodeError:
@@ -267,8 +270,9 @@ class Store(Protocol):
         """Yield the stored keys and values of one kind of state machine state, sorted by key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the compacted segment's rows (``PutHeld``) whose keys lie in [`begin`, `end`), sorted by key, as they
-        are when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
+        """Yield the stored keys and values of a replica's compacted segment in the key range [`begin`, `end`), sorted
+        by key. They reflect the time of the call, except that rows after a long run of deleted rows may be read
+        later."""
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys in the compacted segment, or None for a missing key."""
@@ -290,9 +294,10 @@ class Store(Protocol):
         ``sync``. Raises StorageError."""
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
-        """Mark every replica as suspect, because this disk has lost votes or acknowledgements that it gave in any group
-        in terms up to `term`. The replicas get a higher term than `term`, and the next boot count is higher than
-        `boot_count`. The changes and `ops` are durable when the method returns.
+        """Mark every replica as possibly having lost writes (suspect), because this disk has lost votes or
+        acknowledgements that it gave in some Raft group in terms up to `term`. The replicas get a higher term than
+        `term`, and the next boot count is higher than `boot_count`. These changes and `ops` are durable when the method
+        returns.
 
         Call this before any other write, and reopen the store afterwards. Raises StorageError.
         """
@@ -323,8 +328,9 @@ class SnapshotHead:
 
 @frozen
 class SnapshotSegment:
-    """A snapshot part with records of the compacted segment, in offset order. These parts follow a head whose
-    ``first_index`` equals its ``raft_start``, and precede the entries."""
+    """A snapshot part with records of the compacted segment, in offset order. These parts precede the log entries, and
+    are sent only if the snapshot begins at the start of the log (``first_index`` equals ``raft_start`` in its
+    ``SnapshotHead``)."""
 
     records: tuple[tuple[Offset, bytes], ...]
     """Pairs of an offset and the record's stored value."""
@@ -346,8 +352,8 @@ class SnapshotState:
 
 @frozen
 class SnapshotEnd:
-    """The last part of a snapshot. ``digest`` is computed over all rows of derived state
-    (``replica.snapshots.outgoing.digest``). Entries have separate checksums."""
+    """The last part of a snapshot. ``digest`` is a checksum of the state machine's keys and values
+    (``replica.snapshots.outgoing.digest``). Log entries have separate checksums."""
 
     digest: bytes
 
@@ -415,8 +421,9 @@ class NodeHeartbeat:
 
 @frozen
 class NodeHeartbeatAck:
-    """Acknowledges a heartbeat. ``disputed`` lists the groups of the led set in which the acknowledging node does not
-    follow the leader in the given term, each with that node's own term, or 0 if it has no replica."""
+    """Acknowledges a heartbeat. ``disputed`` lists the Raft groups that the heartbeat's sender claims to lead, but in
+    which the acknowledging node does not follow it in the claimed term. Each group maps to the acknowledging node's
+    term, or to 0 if that node has no replica."""
 
     sequence: int
     led_version: int
@@ -497,8 +504,8 @@ class Transport(Protocol):
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None: ...
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """Return whether the send queue to `node` can take further entries after the next `more` bytes without soon
-        being full. This is always true for a peer that is not connected."""
+        """Return whether the send queue to `node` will still have space for log entries after another `more` bytes are
+        queued. This is always true for a peer that is not connected."""
 
 
 Forward = Callable[[NodeId, str, bytes, int], Awaitable[bytes]]

@@ -35,7 +35,8 @@ def tick_draft(stamp: tuple[int, int]) -> Proposal:
 
 
 def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> bool:
-    """Return whether the leader of `replica` should append a clock checkpoint at `log_tick`."""
+    """Return whether the leader should append an entry that only records the current time on the log's clock
+    (`log_tick`), so that pending timers keep their progress after a restart or a leader change."""
     machine = replica.machine
     since = machine.log_tick if hands_over else replica.checkpoints_from
     return (
@@ -47,7 +48,8 @@ def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> b
 
 
 def has_timers(machine: AnyMachine) -> bool:
-    """Return whether the state machine waits for a moment on the log's clock."""
+    """Return whether the state machine has pending timers, such as lease or transaction timeouts, that run on the log's
+    clock."""
     match machine:
         case PartitionMachine():
             return machine.queues.due().log_tick is not None or len(machine.message_ids) > 0

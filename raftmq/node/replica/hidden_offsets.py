@@ -110,13 +110,15 @@ class HiddenOffsets:
         return offset
 
     def _before(self, offset: int) -> tuple[int, int]:
-        """Return the running totals at `offset`. The hidden offsets of a merged run are assumed to come first."""
+        """Return the cumulative count and size of the hidden offsets before `offset`. In a range that mixes hidden and
+        visible offsets, the hidden ones are assumed to come first."""
         run = self._runs[min(bisect_right(self._runs, offset, key=_END), len(self._runs) - 1)]
         records = max(0, min(offset - run.first, run.records))
         return run.records_before + records, run.size_before + run.size * records // run.records
 
     def _insert(self, new: list[_Run]) -> None:
-        """Insert ascending runs. Those of an aborted transaction may lie between existing runs, but not inside one."""
+        """Add ranges of hidden offsets, given in ascending order. The ranges of an aborted transaction may lie between
+        existing ranges, but not inside one."""
         runs = self._runs
         at = bisect_right(runs, new[0].first, key=_END)
         later, runs[at:] = runs[at:], []

@@ -75,8 +75,8 @@ class LocalPartitions(PartitionReader):
     # -- leader lookup ---------------------------------------------------------------------------------------------
 
     async def until_coordinating(self, kind: type) -> None:
-        """Wait until this node leads a group with a state machine of type `kind`. Until then its background task has no
-        work."""
+        """Wait until this node leads an internal Raft group whose state machine has type `kind`. A coordinator's
+        background task has no work until then."""
         replicas, began = self.replicas, asyncio.Event()
         replicas.on_coordinating.append(began.set)
         try:
@@ -243,8 +243,9 @@ class LocalPartitions(PartitionReader):
     def _room_deadline(
         self, leader: PartitionLeader, request: AppendRequest, deadline: Tick, timeout_ms: int
     ) -> Tick | None:
-        """Return how long the records may block on a full partition, leaving a tenth of their timeout for the ack.
-        Return None if no limit blocks, or if they are a duplicate, which needs no capacity."""
+        """Return the time until which an append may wait for space in a full partition, leaving a tenth of its timeout
+        for the acknowledgement. Return None if no backlog limit blocks producers, or if the batch is a duplicate, which
+        needs no space."""
         records = request.records
         if not request.limits.may_block or isinstance(records, PlainRecords):
             return None
@@ -253,7 +254,8 @@ class LocalPartitions(PartitionReader):
         return Tick(deadline - timeout_ms // 10)
 
     async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
-        """Propose as soon as the records fit, in order of arrival. Raises QueueFull if they do not fit by `until`."""
+        """Wait until a full partition has space for an append, and then propose it. Waiting appends go in order of
+        arrival. Raises QueueFull if there is no space by `until`."""
         queue = self._room_queues.setdefault(group_id, asyncio.Lock())
         last_rejection = self.backpressure.last_rejection
         try:
@@ -324,8 +326,8 @@ class LocalPartitions(PartitionReader):
     # -- deleting records ------------------------------------------------------------------------------------------
 
     async def delete_records(self, group_id: GroupId, before: Offset, timeout_ms: int) -> OffsetBounds:
-        """Move the start of the log to `before`, as retention does, and return the bounds of the partition then. A log
-        that begins there or later stays as it is.
+        """Delete the records below offset `before` by advancing the log start offset, as retention does, and return the
+        partition's new bounds. Nothing changes if the log already begins there or later.
 
         Raises OffsetOutOfRange for an offset above the high watermark, PreconditionFailed where queue groups keep the
         records, and DeadlineExceeded; ready messages may be skipped already then.

@@ -1,5 +1,5 @@
-"""The in-memory side of a replica's log: assigning offsets, timestamps and chain hashes to new entries (sealing), the
-entry cache, and size summaries (extents)."""
+"""The in-memory side of a replica's log: assigning offsets, timestamps and running checksums to new entries (sealing),
+the entry cache, and size summaries (extents)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,8 @@ MEMBERSHIP_VERSION = 1
 
 @frozen
 class Proposal:
-    """An entry that this node proposes. Its position in the log is not known yet, so it has no offset or chain hash."""
+    """A log entry that this node proposes. Its position in the log is not known yet, so it has no offset or running
+    checksum."""
 
     version: int
     count: int
@@ -81,8 +82,8 @@ class Proposal:
 
 
 class LogEnd:
-    """Assigns offsets, timestamps and chain hashes to the entries appended to one replica's log, and keeps the leader's
-    clock for new entries."""
+    """Assigns offsets, timestamps and running checksums to the entries appended to one replica's log, and keeps the
+    leader's clock for new entries."""
 
     offset: Offset
     """The offset of the next record."""
@@ -112,13 +113,14 @@ class LogEnd:
         return self._earlier_jumps + (0 if self._clock is None else self._clock.jumps)
 
     def set_clock(self, now: Tick) -> None:
-        """Set the local time at which the next entries are sealed."""
+        """Set the local monotonic time at which the next entries are added to the log."""
         self._now = now
         if self._stamp_seen is None:
             self._stamp_seen = now
 
     def start_term(self, now: Tick, wall_ms: int, led_until: Tick | None = None) -> None:
-        """Start the clock of a new term led by this node. The clock outlives the term, to seal what was proposed in it.
+        """Start the clock that timestamps entries in a new term led by this node. The clock is kept after the term
+        ends, because entries proposed in the term may still have to be stored.
 
         An idle leader writes no entries, but its log tick runs. It stamped the last entry before this process had that
         entry, and was still leading at `led_until`. So its log tick advanced by at least the time between the two, and
@@ -160,8 +162,9 @@ class LogEnd:
         self._log_tick, self._wall_ms = entry.log_tick, entry.wall_ms
 
     def _seal_own(self, entry: Entry) -> LogEntry:
-        """Seal an entry that this node created. This must work without a clock: a replica that won an election and
-        learned of a newer term in the same pass never started one, yet left its term's first entry, which has no stamp.
+        """Convert an entry that this node created to its stored form, with an offset, timestamps and a running
+        checksum. This must work without a leader's clock: a replica that won an election and learned of a newer term in
+        the same pass never started one, yet left its term's first entry, which has no timestamps.
         """
         draft = _draft(entry)
         # Do not use the clock's newest timestamp. Entries with earlier timestamps may still follow, and timestamps must
@@ -435,7 +438,8 @@ class Extents:
         return wall_ms - max(extent.last_wall_ms, self.restored_ms)
 
     def drop_below(self, index: LogIndex) -> None:
-        """Drop the extents below `index`. An extent that spans it is kept whole."""
+        """Drop the summaries of the log entries below `index`. A summary that also covers later entries is kept
+        whole."""
         gone = 0
         while gone < len(self._extents) and self._extents[gone].last_index < index:
             self.size -= self._extents[gone].size
@@ -446,8 +450,9 @@ class Extents:
         del self._extents[:gone]
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
-        """Return how many of the `gone` oldest extents may be removed from disk. `needed_from` is the first entry that
-        some replica lacks, and up to `held_bytes_max` bytes are kept for it."""
+        """Return how many of the `gone` oldest ranges of log entries (extents) may be removed from disk. `needed_from`
+        is the first entry that some replica lacks, and up to `held_bytes_max` bytes are kept so that it can catch
+        up."""
         held = 0
         while gone > 0 and self._extents[gone - 1].last_index >= needed_from:
             held += self._extents[gone - 1].size
@@ -457,7 +462,8 @@ class Extents:
         return gone
 
     def _join(self) -> None:
-        """Merge neighbours that together are small compared with the log and with what follows them.
+        """Reduce the number of log summaries (extents) by merging adjacent ones that together are small compared with
+        the whole log and with the part that follows them.
 
         Extents grow with their distance from the end of the log, so their number is roughly logarithmic in the log's
         length. If that is still too many, the extents near the end may be larger. Fewer than 2 * 32 extents are large
@@ -469,8 +475,8 @@ class Extents:
             larger += 1
 
     def _joined(self, larger: int) -> list[Extent]:
-        """Return the merged extents. The size that follows an extent is doubled `larger` times, to allow more
-        merges."""
+        """Return the list of log summaries (extents) with small adjacent ones merged. Each increment of `larger`
+        doubles the allowed size relative to the rest of the log, which permits more merges."""
         extents = self._extents
         newest, behind = extents[-1].last_wall_ms, self.size
         size_max, span_max = self.size // _OF_ALL, (newest - extents[0].first_wall_ms) // _OF_ALL

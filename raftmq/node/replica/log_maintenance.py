@@ -1,4 +1,4 @@
-"""Periodic work for every replica: writing the state machine's state to disk and trimming old records.
+"""Periodic work for every replica: writing the state machine's state to disk and removing old records.
 
 The leader of a partition decides which records to remove, with a pure function of the log. The log is summarized as
 *extents*, which are runs of applied entries. Retention drops whole extents, oldest first:
@@ -89,7 +89,7 @@ def plan_trim(
     held_bytes_max: int,
     reclaim_bytes: int = RECLAIM_BYTES,
 ) -> TrimCommand | None:
-    """Return the log trim that retention calls for now, or None if it is not worthwhile.
+    """Return the command that removes the old records which are past retention, or None if it is not worthwhile yet.
 
     ``needed_from`` is the first entry that a lagging replica lacks. Up to ``held_bytes_max`` bytes of entries below the
     new log start are kept for it; beyond that it will need a snapshot.
@@ -120,8 +120,8 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
 
 
 def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
-    """Return the first entry that must stay on disk among the `gone` oldest extents (runs of log entries), and the
-    bytes before it."""
+    """Return the first log index that must stay on disk, and the bytes freed by removing the entries before it. Only
+    the `gone` oldest ranges of entries (extents) may be removed, and some are kept for replicas that are behind."""
     position = extents.releasable(gone, needed_from, held_bytes_max)
     if position == 0:
         return LogIndex(0), 0
@@ -135,7 +135,8 @@ WAITED_FOR = 10
 
 
 class LogMaintenance:
-    """Flushes, trims and compacts the logs of a node. ``hosted`` is the owner's live mapping of all local replicas."""
+    """Flushes state, applies retention and starts compaction for the logs of a node. ``hosted`` is the replica
+    manager's live mapping of all local replicas."""
 
     def __init__(
         self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
@@ -217,8 +218,8 @@ class LogMaintenance:
             self.changed_queues.add(replica.id)
 
     def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """Set the callback that runs before a partition is trimmed below an offset. It copies the records that queue
-        groups may still need out of the log, and returns False if there is no capacity for them."""
+        """Set the callback that runs before a partition's records below an offset are removed. It copies the records
+        that queue groups may still need out of the log, and returns False if there is no capacity for them."""
         self._hold = hold
 
     def leads(self, group_id: GroupId) -> None:
@@ -241,7 +242,8 @@ class LogMaintenance:
         held_bytes_max: int | None = None,
         reclaim_bytes: int | None = None,
     ) -> None:
-        """Override the defaults, which take too long for tests and simulations. See ``plan_trim``."""
+        """Override the intervals and size thresholds for removing old records, because the defaults take too long for
+        tests and simulations. See ``plan_trim``."""
         self._changed.update(self._hosted)
         self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
         self._waited_for = self._waited_for if waited_for is None else waited_for
@@ -268,8 +270,8 @@ class LogMaintenance:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def propose(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        """Propose the deduplication window changes and log trims that are due in the partitions that this node leads.
-        Return the groups with a proposal."""
+        """Propose the deduplication window changes and the removals of old records that are due in the partitions that
+        this node leads. Return the Raft groups with a proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
             self._next_windows = turn_after(now, self._flush_interval)
@@ -306,8 +308,9 @@ class LogMaintenance:
         return proposed
 
     def _idle_for_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
-        """Return for how long a leader will have nothing to propose unless its log or its settings change, or None if
-        there is no limit. Return 0 if that also depends on something else, such as followers or consumer groups."""
+        """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and
+        settings do not change, or None if it never will. Return 0 if the time also depends on something else, such as
+        followers or consumer groups."""
         machine, extents, group_id = replica.machine, replica.extents, replica.id
         queues = machine.queues if isinstance(machine, PartitionMachine) else None
         if not replica.can_serve() or group_id in self.compactor.settings or has_timers(machine):
@@ -329,7 +332,8 @@ class LogMaintenance:
 
     def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
         """Propose an entry that advances an idle log's clock if one is due (``clock_checkpoints``), and return whether
-        it was proposed. Coordinators have no tick command, so they use a trim that removes nothing."""
+        it was proposed. Coordinators have no command for this, so they use a log truncation command that removes
+        nothing."""
         if not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
@@ -352,8 +356,8 @@ class LogMaintenance:
         return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self._held_bytes_max)
 
     def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
-        """Combine a topic's retention with what its queue groups have finished or still need. Return None if nothing is
-        to be removed."""
+        """Return a partition's effective retention: the topic's limits, adjusted for the records that its queue groups
+        have finished or still need. Return None if nothing is to be removed."""
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.done_below(replica.id, now)
         if done_below is not None:
@@ -435,9 +439,9 @@ class LogMaintenance:
     def _released(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
     ) -> TrimCommand | None:
-        """Return the part of a trim that can run now, or None. Records that a queue group still needs are first copied
-        out of the log, and then trimmed like the rest. If they cannot be copied, they stay, and so do all later
-        records."""
+        """Limit `command`, which removes old records, to those that can be removed now, or return None if none can.
+        Records that a queue group still needs are first copied out of the log, and then removed like the rest. If they
+        cannot be copied, they stay, and so do all later records."""
         before = self._prepared.pop(group_id, None)
         wanted = command.log_start_offset
         free = queues.bound(min(wanted, queues.known_below()))
@@ -453,8 +457,8 @@ class LogMaintenance:
         return TrimCommand(start, index) if start > log_start else None
 
     def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
-        """Return the first entry that the leader of a log without records must keep, and the bytes before it. Up to
-        `held_bytes_max` bytes are kept for replicas that are behind."""
+        """Return the first entry that must be kept in a log that holds only commands, and the bytes freed by removing
+        the entries before it. Up to `held_bytes_max` bytes are kept for replicas that are behind."""
         return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 
     def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
@@ -475,7 +479,7 @@ def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None
 
 
 def trim_draft(machine: AnyMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
-    """Return a proposal that encodes the trim for this kind of state machine."""
+    """Return the Raft proposal for a command that removes old log entries, encoded for the type of `machine`."""
     if isinstance(machine, GroupsMachine):
         return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)
     if isinstance(machine, TransactionsMachine):

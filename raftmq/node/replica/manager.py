@@ -246,8 +246,8 @@ class ReplicaManager:
         return group
 
     def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
-        """Remove a replica and its data. If the group ``lives_on`` without this node, calls are still forwarded to its
-        leader, and a replica tombstone keeps the replica's term."""
+        """Remove a replica and its data. If the Raft group continues on other nodes (``lives_on``), calls are still
+        forwarded to its leader, and a tombstone preserves the replica's term."""
         group = self._remove(group_id)
         if lives_on:
             self.tombstones.left(group_id, group.node.term)
@@ -490,7 +490,8 @@ class ReplicaManager:
             self._touch(replica.id)
 
     def _applied(self, replica: Replica) -> None:
-        """Do what a round does after a leader has applied entries."""
+        """Follow up on entries that a leader applied outside a processing round: report the progress, and update the
+        entry cache and the timers or schedule the next append."""
         self.progressed(replica)
         if replica.leadership is not None and replica.leadership.accumulator.deadline is not None:
             self._touch(replica.id)  # the next shared entry has waited for this commit

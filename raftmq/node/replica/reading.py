@@ -364,7 +364,8 @@ class PartitionReader:
         return self._clock.wall_ms()
 
     async def barrier(self, group_id: GroupId, timeout_ms: int) -> None:
-        """Return when this leader is confirmed by a quorum and has applied everything acknowledged before."""
+        """Wait until a quorum has confirmed that this node still leads, and it has applied every write acknowledged
+        before the call. Reads after this are linearizable."""
         group = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + timeout_ms))
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.replicas.barriers.barrier(group, self._clock.tick(), partial(complete_future, confirmed))

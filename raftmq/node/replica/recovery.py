@@ -114,8 +114,9 @@ def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
 
 
 def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
-    """Scan all entry headers once and verify the hash chain. Return the term runs, the last header, the extents up to
-    `applied`, and the compacted segment."""
+    """Scan all entry headers of a stored log once, and verify its running checksum. Return the first index of each
+    term, the last header, the size summaries (extents) up to index `applied`, and the summary of the compacted
+    segment."""
     extents = Extents()
     runs: list[tuple[Term, LogIndex]] = []
     last: LogEntry | None = None
@@ -294,8 +295,9 @@ class RecoveryParticipant:
         self._owner = owner
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
-        """Run step 1 of quorum recovery (``RaftNode.stand_back``), in which the local replicas of these groups become
-        suspect followers in the given terms. `durable` is called once all of them have persisted it."""
+        """Run step 1 of recovery from a lost quorum (``RaftNode.stand_back``): the local replicas of these Raft groups
+        become followers in the given terms, and stop voting (become suspect). `durable` is called once all of them have
+        persisted this."""
         for group_id, term in sorted(terms.items()):
             self._do(group_id, lambda group, term=term: group.node.stand_back(term, now))  # type: ignore[misc]
         self._owner.write([], durable, must_sync=True)

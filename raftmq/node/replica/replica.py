@@ -211,7 +211,7 @@ class Replica:
 
     @property
     def end_chain(self) -> bytes:
-        """Chain hash over the whole log."""
+        """The running checksum of the whole log, up to its last entry."""
         return self._end.chain
 
     @property
@@ -221,8 +221,8 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """The log's clock at the start of the term, if time that passed before it may be missing from the log. See
-        ``LogEnd.checkpoints_from``."""
+        """The time on the log's clock when this leader's term began, if time that passed before the term may not be
+        recorded in the log. Otherwise it is None. See ``LogEnd.checkpoints_from``."""
         return self._end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:
@@ -234,15 +234,16 @@ class Replica:
         return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return the replicas that only need to stay alive for this one to need no timer
-        (``RaftNode.idle_while_alive``). Return [] while it is out of service or a producer waits with a deadline."""
+        """Return the peer replicas on which this replica's timers depend: it needs no timer as long as they stay alive
+        (``RaftNode.idle_while_alive``). Return [] if this replica is out of service or a producer is waiting with a
+        deadline."""
         waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
     @property
     def needs_round(self) -> bool:
-        """Whether the replica has pending work: output of the Raft core, an unapplied commit, an append, a trim
-        (``_trim``) or compaction step that waited for the disk, or damage.
+        """Whether the replica has pending work: output of the Raft core, an unapplied commit, an append, damage to
+        handle, or a removal of old entries or a compaction step that waited for the disk.
 
         If not, an input has affected only the waiting producers and the in-sync set of a leader: its possible effects
         in the core are a commit, a message or a read. Without a commit, the deadlines have only moved later.
@@ -410,8 +411,8 @@ class Replica:
             outbox.round.must_sync = True
 
     def _safe_commit(self, committed: LogIndex) -> LogIndex:
-        """Return the commit index to store as a hint. It never exceeds the applied index, so a replay needs only the
-        log."""
+        """Return the commit index to store on disk as a hint for the next start. It never exceeds the applied index, so
+        replaying up to it needs only the local log."""
         return max(self.row.commit_index, min(committed, self.machine.applied_index))
 
     def _put_rows(self, outbox: RoundOutput) -> None:
@@ -432,7 +433,7 @@ class Replica:
             outbox.round.ops.append(PutReplica(self.row))
 
     def _trim(self, outbox: RoundOutput) -> None:
-        """Remove from this disk the entries that an applied command has trimmed."""
+        """Delete old log entries from this disk, up to the new log start that an applied command has set."""
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
@@ -454,8 +455,9 @@ class Replica:
         outbox.round.written += (partial(self._compacted, self.compaction_state, self.row.anchor.offset),)
 
     def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
-        """Finish a compaction step whose result is on disk. Only now that readers find the records in the compacted
-        segment may the state machine forget what applies to the log alone."""
+        """Finish a compaction step whose result is on disk, and tell the state machine where the log now begins. The
+        state machine may drop its information about the removed entries only now that readers find their records in the
+        compacted segment."""
         compaction_state.written()
         if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
             self.machine.log_begins(log_begins)
@@ -489,19 +491,20 @@ class Replica:
     # -- snapshots -------------------------------------------------------------------------------------------------
 
     def set_installing(self, generation: Generation | None) -> list[WriteOp]:
-        """Return the writes that start installing a snapshot into `generation`, or that abandon it if that is None."""
+        """Return the writes that start installing a snapshot as a new copy of the replica's data, with the id
+        `generation`. If that is None, return the writes that abandon the installation."""
         row = self.row
         self.row, ops = not_installing_row(row) if generation is None else installing_row(row, generation)
         return ops
 
     def install(self, snapshot: IncomingSnapshot) -> None:
-        """Replace this replica's data with `snapshot` if it is still needed. All of it but the state is already
-        written."""
+        """Schedule the replacement of this replica's data with `snapshot`, if the snapshot is still needed. Everything
+        in the snapshot except the state machine's state is already written to disk."""
         self._snapshot = snapshot
 
     def _switch(self, outbox: RoundOutput) -> None:
-        """Write the switch to the snapshot. Until that is durable the core must get no input, because its writes would
-        belong to neither generation."""
+        """Queue the writes that replace the replica's data with the received snapshot. The Raft core must get no input
+        until they are durable, because its writes would belong to neither the old nor the new copy of the data."""
         snapshot = self._snapshot
         if snapshot is None or self.halted is not None:
             return

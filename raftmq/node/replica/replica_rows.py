@@ -52,7 +52,8 @@ def may_rebuild(row: ReplicaRow, me: ReplicaId) -> bool:
 
 
 def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the metadata of an empty replacement replica in `generation`. The damaged data of `row` is kept beside it.
+    """Return the metadata and the writes for an empty replica that replaces a damaged one. Its data is stored under the
+    new id `generation`, and the damaged data of `row` is kept beside it.
 
     The replica may have lost entries that it acknowledged, so it is suspect, in a term above every one in which it can
     have voted. No leader that relies on what it once held can continue, and only one that was elected without it can
@@ -108,7 +109,8 @@ def drop_damaged(old: ReplicaRow, new: ReplicaRow) -> list[WriteOp]:
 
 
 def installing_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the replica's new metadata and the writes that must precede writing a snapshot to `generation`."""
+    """Return the replica's new metadata and the writes that record that a snapshot is being stored under the id
+    `generation`. They must precede the snapshot's data."""
     assert row.installing is None
     new = replace(row, installing=generation)
     return new, [PutReplica(new)]

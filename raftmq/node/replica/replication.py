@@ -118,8 +118,8 @@ class Replication:
                 self._read_back.forget(reader)
 
     def forget(self, member: ReplicaId) -> None:
-        """Reset the channel for `member`. Nothing in flight to it is relied on any more, so nothing can be
-        overtaken."""
+        """Reset the choice of channel (RAFT or BULK) for the follower `member`. This is safe because the leader no
+        longer relies on any message in flight to it, so their order does not matter."""
         self._bulk_until.pop(member, None)
 
     def fill(self, group: GroupId, outbox: RoundOutput) -> None:
@@ -217,8 +217,8 @@ class Replication:
         return entries
 
     def _is_on_bulk(self, target: ReplicaId) -> bool:
-        """Return whether entries are in flight to `target` on BULK. Appends to one follower must not overtake each
-        other, so it returns to RAFT only when there are none."""
+        """Return whether entries are in flight to the follower `target` on the BULK (catch-up) channel. Appends to one
+        follower must not overtake each other, so it returns to the RAFT channel only when there are none."""
         if target not in self._bulk_until:
             return False
         if self._node.match_index(target) < self._bulk_until[target]:

@@ -96,8 +96,9 @@ class MemoryBudget:
 
 
 class Share:
-    """One request's share of a budget, from its first bytes until the ``with`` block ends. Only received bytes count,
-    so a client that announces much and sends little takes nothing from others."""
+    """The memory that one request has reserved from the node's memory budget, from its first bytes until the ``with``
+    block ends. Only received bytes count, so a client that announces a large request and sends little takes no memory
+    from others."""
 
     def __init__(self, budget: MemoryBudget, expected: int = 0) -> None:
         """Raise MemoryPressure unless the `expected` bytes would fit."""
@@ -246,7 +247,8 @@ class Watermark:
         return DiskLevel.LOW if free < self._mark(floor, DiskLevel.LOW) else DiskLevel.AMPLE
 
     def _mark(self, mark: int, level: DiskLevel) -> int:
-        """Return the free-space threshold at which `level` begins or, if it is in effect, ends."""
+        """Return the free-space threshold for the disk level `level`: `mark` bytes to enter it, and 20 % more to leave
+        it."""
         return mark + mark // 5 if self.level >= level else mark
 
 

@@ -39,8 +39,8 @@ class LinkFlowControl:
         """The groups that are waiting for each link, in order of arrival."""
 
     def takes(self, group: GroupId, node: NodeId, channel: Channel) -> bool:
-        """Return whether entries of `group` may be read for or sent to `node`. If not, ``next`` will return it
-        later."""
+        """Return whether the link to `node` has capacity for entries of the Raft group `group`, so that they may be
+        read and sent. If not, ``next`` returns the group once there is capacity."""
         if self._has_room(node, channel, self._taken[node, channel]):
             return True
         self._waiting.setdefault((node, channel), {})[group] = None
@@ -55,8 +55,8 @@ class LinkFlowControl:
         self._taken.clear()
 
     def next(self) -> list[GroupId]:
-        """Return the groups that should retry now that there is capacity. Call this in every round, and at every
-        heartbeat because there may be no other reason for a round."""
+        """Return the Raft groups that were waiting to send entries and whose link has capacity again. Call this in
+        every processing round, and at every heartbeat because nothing else may start a round."""
         found: list[GroupId] = []
         if not self._waiting:
             return found

@@ -173,7 +173,8 @@ class DataDirectory:
 
 
 def _own_names(directory: Path | int) -> set[str]:
-    """List a directory without the entries that belong to the file system or to additional processes."""
+    """Return the names in a directory, except those that the file system creates and the data directories of additional
+    node processes."""
     return {name for name in os.listdir(directory) if name not in _IGNORED and not node_of_directory(name)}
 
 
@@ -190,7 +191,8 @@ def _make(path: Path) -> None:
 
 
 def _place(path: Path) -> Path:
-    """Return the directory that holds the files of a node configured with `path`."""
+    """Return the directory in which a node with data directory `path` stores its files. This is `path` itself, or a
+    subdirectory if `path` is writable but belongs to another user."""
     if any(os.path.lexists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
         return path
     inner = path / INNER

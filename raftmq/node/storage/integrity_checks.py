@@ -26,8 +26,8 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
 
 
 def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """Yield `entries`, and raise StorageError at the first that breaks the index sequence from `first` on or the hash
-    chain.
+    """Yield `entries`, and raise StorageError at the first one whose index is out of sequence (starting at `first`) or
+    whose running checksum does not follow from the previous entry.
 
     The hash chain is checked from the second entry on, because only the caller knows what precedes the first.
     """

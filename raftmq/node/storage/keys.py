@@ -58,8 +58,8 @@ def pair_key(generation: Generation, number: int) -> bytes:
 
 
 def pair_number(key: bytes, generation: Generation) -> int:
-    """Return the index, offset or second in a (generation, number) key. Raises StorageError if the key is malformed or
-    belongs to another generation."""
+    """Return the number (a log index, an offset or a time in seconds) encoded in a RocksDB key. Raises StorageError if
+    the key is malformed or belongs to another copy of replica data than `generation`."""
     if len(key) != _PAIR.size:
         raise StorageError(f"a stored key must be {_PAIR.size} bytes long, but this one has {len(key)}: {key.hex()}")
     found, number = _PAIR.unpack(key)
@@ -107,7 +107,8 @@ def state_range(generation: Generation, kind: StateKind) -> tuple[bytes, bytes]:
 
 
 def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:
-    """Return what follows the generation and kind in a ``state`` key. Raises StorageError if either differs."""
+    """Return the state machine's key from a RocksDB key of the ``state`` column family, by removing its prefix. Raises
+    StorageError if the prefix does not match `generation` and `kind`."""
     prefix = _STATE.pack(generation, kind)
     if not key.startswith(prefix):
         raise StorageError(f"a scan of generation {generation}, kind {kind} returned the out-of-range key {key.hex()}")

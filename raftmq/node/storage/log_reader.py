@@ -29,8 +29,9 @@ T = TypeVar("T")
 
 
 class StoredLogs:
-    """The part of ``interfaces.Store`` that reads logs and derived state, from any thread. An iterator yields the data
-    as of its creation, not as of its first step. ``interfaces.Store.held`` describes the one exception."""
+    """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread. An iterator
+    yields the data as of its creation, not as of its first step. The exception is ``held``, which may read rows after a
+    long run of deleted rows later."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -33,7 +33,8 @@ UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 
 
 def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
-    """Return why a database at `boot_count` and `sequence` has lost synced writes, or None if it has not."""
+    """Compare the database's `boot_count` and write `sequence` number with the sync checkpoint `mark`. Return a message
+    if synced writes were lost, and otherwise None."""
     if mark.boot_count > boot_count:
         return f"the sync checkpoint was written in boot {mark.boot_count}, but the database is at boot {boot_count}"
     if mark.sequence > sequence:
@@ -75,7 +76,8 @@ def suspect(
 
 
 def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
-    """Return the boot count of this open. It was never used before, even if the database has lost earlier ones."""
+    """Return the boot count for this start of the node. The value was never used before, even if the database has lost
+    the record of earlier starts."""
     return BootCount(max(boot_count, mark.boot_count if mark else 0) + 1)
 
 

@@ -208,7 +208,8 @@ class MemoryStore:
     """One process's ``interfaces.Store`` on a simulated disk. It is not thread-safe."""
 
     def __init__(self, *, node: NodeId, store_id: StoreId) -> None:
-        """Open an empty disk for the first time. `store_id` comes from the caller's seed."""
+        """Create a store on a new, empty simulated disk. The caller derives `store_id` from the simulation's random
+        seed."""
         assert store_id > 0
         disk = Disk(Image(DiskIdentity(node, store_id, BootCount(0))), MarkerRecord(BootCount(0), 0, Term(0), 0))
         self._start(disk)
@@ -250,7 +251,8 @@ class MemoryStore:
         self._stall_next = True
 
     def fail_next_write(self) -> None:
-        """Make the next write raise StorageError. It may survive a ``crash``, depending on the prefix that is kept."""
+        """Make the next write raise StorageError. The failed write may still survive a ``crash``, depending on how many
+        unsynced writes are kept."""
         self._fail_write_next = True
 
     def fail_next_sync(self) -> None:

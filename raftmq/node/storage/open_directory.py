@@ -65,8 +65,8 @@ class _Found:
 
 
 def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedDirectory:
-    """Open the database and the marker. Raises StorageRefused, StorageError or OSError, and then leaves nothing
-    open."""
+    """Open the database and the sync checkpoint file of a data directory. Raises StorageRefused, StorageError or
+    OSError, and then leaves nothing open."""
     found = _find(directory)
     founding = found.mark == FOUNDING
     database = Database(directory.database, tuning, create=founding)

@@ -145,8 +145,8 @@ class RocksStore(StoredLogs):
         return self._database.unflushed_bytes + self._database.cached_bytes
 
     def give_back(self) -> None:
-        """Empty the block caches, and `flush` unless that would create tiny files. Raises the same errors as
-        `flush`."""
+        """Free memory: empty RocksDB's block caches, and flush its memtables unless that would create tiny files.
+        Raises StorageError, or StorageExhausted if the disk has no space."""
         self._database.empty_caches()
         if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
             self.flush()

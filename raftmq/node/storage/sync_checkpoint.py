@@ -50,7 +50,8 @@ class MarkerRecord(NamedTuple):
     groups: int
 
     def covers(self, term: Term, groups: int) -> bool:
-        """Return whether this mark's upper bounds on terms and Raft groups are already at least `term` and `groups`."""
+        """Return whether this sync checkpoint's upper bounds on Raft terms and Raft group ids are already at least
+        `term` and `groups`."""
         return term <= self.term and groups <= self.groups
 
     @property
@@ -77,7 +78,8 @@ def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
 
 
 def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
-    """Return the newest mark in the file. Raises MarkerLost if there is none, and OSError if a resource ran out."""
+    """Return the store id and the newest record in the sync checkpoint file. Raises MarkerLost if there is no intact
+    record, and OSError if a resource ran out."""
     try:
         content = path.read_bytes()
     except OSError as error:
@@ -100,14 +102,16 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
 
 
 class Marker:
-    """The open marker file. ``note`` writes a mark without syncing, and ``settle`` makes it durable.
+    """The open sync checkpoint file, which records how much of the database was synced. ``note`` writes a record
+    without syncing it, and ``settle`` makes it durable.
 
     Invariant: at most one slot is not durable, and ``note`` only ever writes to that one; the other holds the newest
     durable mark.
     """
 
     def __init__(self, path: Path, store: StoreId, mark: MarkerRecord) -> None:
-        """Write a new file that holds `mark`, durably, in place of whatever was there. Raises OSError."""
+        """Durably create the sync checkpoint file with the record `mark`, replacing any existing file. Raises
+        OSError."""
         self._store = store
         self._slot = 1
         self._pending = False
@@ -125,14 +129,15 @@ class Marker:
             raise
 
     def note(self, mark: MarkerRecord) -> None:
-        """Write `mark`, which must be later than the one before. Raises OSError."""
+        """Write the record `mark` to the sync checkpoint file without syncing it. It must not be older than the
+        previous record. Raises OSError."""
         assert mark >= self.mark, f"{mark} is older than {self.mark}"
         os.pwrite(self._descriptor, encode_mark(self._store, mark), self._slot * SLOT_BYTES)
         self.mark = mark
         self._pending = True
 
     def settle(self) -> None:
-        """Make the last mark durable, unless it already is. Raises OSError."""
+        """Sync the last record of the sync checkpoint file to disk, unless it is already durable. Raises OSError."""
         if not self._pending:
             return
         os.fdatasync(self._descriptor)

@@ -88,8 +88,8 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
 
 
 class _CompanionRows:
-    """Iterates over the payload or index rows that accompany a log. Each must be taken in key order, or is reported as
-    surplus."""
+    """Iterates over the payload or index rows that belong to a log's entries. The caller takes them in key order, and
+    any row that it skips is reported as having no log entry."""
 
     def __init__(self, cursor: Cursor, surplus: Callable[[bytes, bytes], None]) -> None:
         self._cursor = cursor
@@ -161,8 +161,8 @@ class _Check:
         report.next_index, report.next_offset = LogIndex(self._last.index + 1), self._last.next_offset
 
     def _entry(self, index: int, value: bytes, chain: bytes | None) -> LogEntry | None:
-        """Check and return the entry in a log row, or None if it is unreadable. `chain` is the previous entry's chain
-        hash, or None if that is unknown."""
+        """Verify and return one stored log entry, or return None if it is unreadable. `chain` is the log's running
+        checksum at the previous entry, or None if that is unknown."""
         report, last = self._report, self._last
         expected = report.next_index
         report.next_index = LogIndex(index + 1)
@@ -230,8 +230,8 @@ class _Check:
         self._check_second(entry, times)
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
-        """Check the time index. A log that was trimmed within a second keeps that second's row, which points to a
-        removed record."""
+        """Check that the time index maps the second in which `entry` was appended to the first offset of that second.
+        If old entries were removed in the middle of a second, its index row remains and points to a removed record."""
         second = entry.wall_ms // TIME_BUCKET_MS
         if second <= self._newest_second:
             return

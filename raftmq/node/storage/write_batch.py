@@ -95,8 +95,8 @@ class Tails:
                 self._known[generation] = tail
 
     def newest_before(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
-        """Return the newest second in the time index whose first record is below `offset`, or -1, and the first one
-        whose record is not, or None."""
+        """Split the time index, which maps each second to its first offset, at `offset`. Return the last second that
+        begins below `offset` (or -1), and the first second that begins at or after it (or None)."""
         first: int | None = None
         with self._database.scan(Family.TIMES, *generation_range(generation), backwards=True) as cursor:
             for key, value in cursor:
@@ -116,11 +116,12 @@ class Tails:
 
 
 class BatchBuilder:
-    """Builds one write batch. The caller of ``build`` applies its results to the cached state only after the write
-    succeeded."""
+    """Translates write operations into one RocksDB write batch. The caller of ``build`` must update its cached log ends
+    and replica data ids from the results only after the write has succeeded."""
 
     def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
-        """Start translating into `batch`. `generations` holds the generation in each group's stored row."""
+        """Prepare to add write operations to the RocksDB `batch`. `generations` maps each Raft group to the id of the
+        current copy of its data on this disk."""
         self.batch = batch
         self.tails: dict[Generation, Tail | None] = {}
         """The ends of the logs after this batch, or None for a dropped log."""
@@ -177,8 +178,8 @@ class BatchBuilder:
                 self.batch.put(Family.NODE, node_key(name), value)
 
     def _drop(self, op: DropReplica) -> None:
-        """Delete one copy (generation) of a replica's data. Its metadata is deleted too, unless a snapshot install has
-        switched it to another generation."""
+        """Delete one stored copy of a replica's data. The replica's metadata is deleted too, unless it already refers
+        to another copy, as after a snapshot install."""
         begin, end = generation_range(op.generation)
         for family in REPLICA_FAMILIES:
             self.batch.delete_range(family, begin, end)
@@ -190,8 +191,8 @@ class BatchBuilder:
         self.tails[op.generation] = None
 
     def _trim(self, op: TrimBefore) -> None:
-        """Trim a log. Range deletions begin where the last trim ended, because overlapping ones would slow all later
-        reads.
+        """Delete the oldest entries of a log. The range deletions begin where the previous ones ended, because
+        overlapping ones would slow all later reads.
 
         The time index loses only the seconds before that of the newest removed entry. A reader that looks up a later
         time finds the same row as before, and clamps its offset to the log start.

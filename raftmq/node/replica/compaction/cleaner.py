@@ -82,12 +82,13 @@ class CompactionState:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every change to the segment has been written to disk."""
+        """Whether every change to the compacted segment has been written to disk."""
         return not self._unwritten
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Keep the segment and the start of the log unchanged for the duration of the block."""
+        """Pause compaction for the duration of the block, so that the compacted segment and the start of the log do not
+        change."""
         self._holds += 1
         self.withdraw()
         try:
@@ -110,8 +111,9 @@ class CompactionState:
         return self._order
 
     def _next(self, replica: Replica, machine: PartitionMachine) -> CompactionStep | None:
-        """Choose the next step. Records below the log start are removed first, because trims wait for that. Then
-        entries are moved. Tombstones are removed last, so that each of them has been in the segment."""
+        """Choose the next compaction step. Records below the log start offset are removed first, because the removal of
+        old log entries waits for that. Then entries are moved into the compacted segment. Tombstones are removed last,
+        so that each of them has been in the segment."""
         first, target, segment = replica.row.raft_start, machine.compaction_target, self.segment
         if segment is None:
             segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
@@ -130,8 +132,8 @@ class CompactionState:
     def _moving(
         self, replica: Replica, machine: PartitionMachine, segment: SegmentRow, end: LogIndex
     ) -> CompactionStep:
-        """Plan a step that moves entries up to `end`, but not many more than fit in one slice: a long log may have many
-        aborted transactions."""
+        """Plan a compaction step that moves the log entries before `end` into the compacted segment. The step is
+        limited to about ``SLICE_BYTES``, because it lists its aborted transactions and a long log may have many."""
         assert machine.compaction_target is not None
         first, size, until = replica.row.raft_start, 0, machine.compaction_target.before
         for extent in replica.extents:
@@ -226,7 +228,8 @@ class LogCleaner:
                     await asyncio.sleep(max(self.REST_MIN_S, self.REST * (loop.time() - began)))
 
     async def _slice(self, group_id: GroupId) -> bool:
-        """Run one compaction step if one can run now. The round that writes its result schedules the group again."""
+        """Run one compaction step for a Raft group, and return whether there was one to run. The group is scheduled
+        again when the result is written to disk."""
         replica = self._replicas.group(group_id)
         compaction_state = None if replica is None else replica.compaction_state
         order = None if replica is None or compaction_state is None else compaction_state.order(replica)
@@ -250,8 +253,9 @@ class LogCleaner:
     def _failure(
         self, replica: Replica, compaction_state: CompactionState, order: CompactionStep, error: DataLoss | Unavailable
     ) -> None:
-        """Handle a failed read. As with all reads, data that fails twice counts as damaged. A replica that cannot be
-        rebuilt stops compacting, keeps its log as it is, and continues to serve reads."""
+        """Handle a read error during compaction. If the read fails twice, the replica counts as damaged, as for any
+        other read. A replica that cannot be rebuilt stops compacting, keeps its log as it is, and continues to serve
+        reads."""
         is_current = compaction_state.is_current(order) and self._replicas.group(replica.id) is replica
         compaction_state.withdraw()
         if isinstance(error, Unavailable) or not is_current:

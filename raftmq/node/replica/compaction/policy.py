@@ -81,7 +81,8 @@ def plan_compaction(
     held_bytes_max: int,
     little_ms: int = LITTLE_MS,
 ) -> tuple[Offset, LogIndex] | None:
-    """Return the first offset and the first entry that the log should keep, or None if compaction is not worthwhile.
+    """Return the offset and the log index up to which the partition should be compacted now, or None if compaction is
+    not worthwhile.
 
     `folded` is the offset up to which the partition is already compacted, and `most` is the highest offset that it may
     be compacted to. `needed_from` is the first entry that a lagging replica lacks. Up to `held_bytes_max` bytes of
@@ -224,7 +225,8 @@ class Expiry:
                 await self.expire(group_id)
 
     async def expire(self, group_id: GroupId) -> bool:
-        """Propose a trim if the group's segment has expired records, and return whether one was proposed."""
+        """Propose to advance the log start offset past the expired records of a partition's compacted segment, if there
+        are any. Return whether a proposal was made."""
         replica, retention = self._replicas.group(group_id), self._replicas.maintenance.retention(group_id)
         segment = None if replica is None else replica.compaction_state.segment
         if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():

@@ -82,9 +82,9 @@ Breathe = Callable[[], None]
 
 @frozen
 class CompactionStep:
-    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment (F
-    in the module docstring rises), remove tombstones (T rises), or remove records below the log start (L rises). It is
-    planned against the segment as it was at that time."""
+    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment,
+    remove old tombstones, or remove records below the log start offset. These raise the offsets F, T and L of the
+    module docstring, respectively. The step is based on the state of the segment when it was planned."""
 
     generation: Generation
     segment: SegmentRow
@@ -102,7 +102,8 @@ class CompactionStep:
 
 @frozen
 class Slice:
-    """The result of a compaction step, which covers all of the step or its first part."""
+    """The changes that a compaction step makes to the compacted segment. They cover the whole step, or only its first
+    part if the step is large."""
 
     order: CompactionStep
     segment: SegmentRow
@@ -113,7 +114,7 @@ class Slice:
 
 
 def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
-    """Return the stored summary of a replica's compacted segment, or None if this generation has no segment. Raises
+    """Return the stored summary of a replica's compacted segment, or None if it has no such segment. Raises
     StorageError."""
     (row,) = store.held_values(generation, [ROW])
     try:
@@ -279,7 +280,8 @@ class _SliceBuilder:
 
 
 class _Place(NamedTuple):
-    """The location of a record that may have to move. Most records are replaced before they have to be decoded."""
+    """The position of a record in a batch that is being compacted. The record is not decoded yet, because most records
+    are superseded by a later one with the same key."""
 
     offset: Offset
     wall_ms: int
@@ -302,7 +304,8 @@ class _MovedRecords:
             self._aborted.setdefault(one.producer_id, []).append(one)
 
     def add(self, entry: LogEntry) -> bool:
-        """Collect as many of the entry's records as fit, and return whether all of them did."""
+        """Collect as many of the log entry's records as fit in this compaction step, and return whether all of them
+        did."""
         if entry.next_offset <= self.before:
             return True
         header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -467,8 +470,9 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
 
 
 def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
-    """Return the log start offset that removes every record of the segment appended at `until_ms` or earlier, and frees
-    up to `spare` bytes in total. Return 0 if all records may stay. No record lies before `begin`. Raises StorageError.
+    """Return the new log start offset after applying retention to the compacted segment, or 0 if no record is to be
+    removed. The oldest records are removed if they were appended at `until_ms` or earlier, or as long as the total
+    removed stays within `spare` bytes. The search starts at `begin`, which no record precedes. Raises StorageError.
     """
     start = Offset(0)
     for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):

@@ -95,7 +95,8 @@ class PendingAck:
             self.done(answer)
 
     def expired(self, applied: LogIndex) -> DeadlineExceeded:
-        """Return the error for a missed deadline, given that all entries up to `applied` are committed."""
+        """Return the DeadlineExceeded error for this request. Its outcome is APPLIED if the request's entry is at or
+        below index `applied`, and UNKNOWN otherwise."""
         if self.index <= applied:
             where = "" if self.base_offset is None else f" at offset {self.base_offset}"
             return DeadlineExceeded(
@@ -211,7 +212,7 @@ class TopicLimits:
 
     @cached_property
     def is_bounded(self) -> bool:
-        """Whether a depth limit of the partition or of a queue group applies."""
+        """Whether the partition or one of its queue groups has a backlog limit."""
         return bool(self.depth or self.queue_groups)
 
     @cached_property
@@ -299,13 +300,13 @@ class InSyncSet:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the log has been idle for so long that the index required of in-sync replicas (``floor``) no longer
-        changes with time."""
+        """Whether the log has been idle for so long that the index which a replica needs to be in sync no longer rises
+        with time."""
         return not self._growth
 
     def floor(self, now: Tick) -> LogIndex:
-        """Return the index that a replica must hold to be in sync: where the log ended ``lag_max`` plus one commit
-        latency ago."""
+        """Return the log index that a replica must have reached to be in sync. It is the index at which the log ended
+        some time ago: the allowed lag (``lag_max``) plus the latest commit latency."""
         growth, since = self._growth, now - self._lag_max - self._commit_took
         while growth and growth[0][0] <= since:
             self._floor = growth.popleft()[1]
@@ -330,7 +331,7 @@ class InSyncSet:
 
     def leader_lags(self, now: Tick) -> bool:
         """Return whether the leader's own disk is too far behind to count as in sync, although it has had time to catch
-        up. Such a leader still commits with the disks of others and keeps leading, but what it appends stays in memory,
+        up. Such a leader keeps leading and commits through its followers' disks, but its new entries stay in memory,
         and no request with acks ALL is acknowledged."""
         return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.floor(now)
 

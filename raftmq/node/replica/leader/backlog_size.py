@@ -1,4 +1,4 @@
-"""Measures a range of a log in records, bytes and age, for depth limits. This module does no I/O."""
+"""Measures a range of a log in records, bytes and age, for backlog limits. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ class Depth:
         return Depth(self.records + count, self.bytes + size, self.age_ms)
 
     def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
-        """Return (measure, depth, limit) if the depth exceeds the fraction `part` / `whole` of `limit`, and otherwise
-        None."""
+        """Compare this backlog with the fraction `part` / `whole` of `limit`. Return the name, value and limit of the
+        first measure (records, bytes or age) that exceeds it, or None if none does."""
         for measure, depth, most in (
             ("records", self.records, limit.max_records),
             ("bytes", self.bytes, limit.max_bytes),
@@ -42,8 +42,8 @@ class Depth:
 
 
 def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """Return the record count, size and age of the log from offset `low` to `end`. `in_flight` is the number of
-    appended bytes not yet in `extents`."""
+    """Return the record count, size and age of the log from offset `low` to `end`. `in_flight` is the number of bytes
+    that were appended but are not yet in the log's size summaries (`extents`)."""
     if not extents.hidden:
         return _of_offsets(extents, low, end, in_flight, wall_ms)
     low = Offset(extents.hidden.skip(low))
@@ -55,7 +55,8 @@ def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms
 
 
 def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """Measure the depth like ``measured``, but count every offset as a record."""
+    """Return the record count, size and age of the log from offset `low` to `end`, counting transaction markers and
+    aborted records too."""
     size = extents.record_bytes
     for extent in extents:
         if extent.next_offset > low:
@@ -70,8 +71,9 @@ def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall
 def start_that_fits(
     limit: DepthLimit, extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int
 ) -> Offset:
-    """Return the log start that brings the log, `in_flight` and the incoming batch within `limit`, with some headroom.
-    `end` is the offset after that batch. The result may lie within a batch: the rest of an oversized batch stays."""
+    """Return the new log start offset at which the backlog fits within `limit` with some headroom, counting the
+    `in_flight` bytes and the incoming batch. `end` is the offset after that batch. The result may lie within a batch,
+    so the last records of an oversized batch are kept."""
     records, most = limit.max_records - limit.max_records // SPARE, limit.max_bytes - limit.max_bytes // SPARE
     if extents.hidden.visible(low, end) < end - low:  # the arithmetic below takes every offset for a record
         wanted = replace(limit, max_records=records, max_bytes=most)

@@ -1,4 +1,4 @@
-"""Tracks which partitions led by this node are full and which consumer or queue group is furthest behind, for depth
+"""Tracks which partitions led by this node are full and which consumer or queue group is furthest behind, for backlog
 limits, logging and status."""
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Full:
 
 
 class Backpressure:
-    """Supplies the depth limits for appends, and records and logs overflows. `partition_of` and `name_of_queue` return
-    the user-facing names of a partition and of a queue group."""
+    """Supplies the backlog limits for appends, and records and logs when they are exceeded. `partition_of` and
+    `name_of_queue` return the user-facing names of a partition and of a queue group."""
 
     def __init__(
         self,
@@ -63,8 +63,8 @@ class Backpressure:
         self._logged_at: dict[tuple[GroupId, str], Tick] = {}
 
     def room(self, group_id: GroupId, request: AppendRequest, now: Tick) -> DepthContext | None:
-        """Return the depth limits and consumer positions to check `request` against, or None if it has no depth
-        limit."""
+        """Return the backlog limits and consumer positions to check the append `request` against, or None if no backlog
+        limit applies."""
         limits = request.limits
         if not (limits.depth or limits.queue_groups):
             return None

@@ -53,7 +53,8 @@ SAMPLED_UP_TO = 2
 
 
 class Overflows:
-    """Counts the records that were rejected or dropped by depth limits on this node since it started."""
+    """Counts the records that this node has rejected or dropped since it started because a backlog limit was
+    exceeded."""
 
     def __init__(self) -> None:
         self.refused: Counter[tuple[GroupId, Overflow]] = Counter()
@@ -77,7 +78,8 @@ class Overflows:
         self._listener(group, overflow, "dropped", records, "")
 
     def passed_over(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
-        """Report that a queue group skipped records. The group counts them itself, and the partition still has them."""
+        """Notify the overflow listener that a queue group dropped records to stay within its backlog limit. They are
+        not counted here, because the queue group counts them itself and the partition still has them."""
         self._listener(group, overflow, "dropped", records, queue)
 
     def forget(self, group: GroupId) -> None:
@@ -89,7 +91,7 @@ class Overflows:
 
 @frozen
 class DepthContext:
-    """The limits and consumer positions that a batch is checked against."""
+    """The backlog limits and consumer positions that an incoming batch is checked against."""
 
     limit: DepthLimit
     low: Offset | None
@@ -138,8 +140,8 @@ class DepthLimiter:
         applied: LogIndex,
         wall_ms: int,
     ) -> Offset | None:
-        """Admit `batch`, and return the offset that the log must first be trimmed to, or None. `end` is the end of the
-        log without the batch.
+        """Check `batch` against the backlog limits. Return the offset before which old records must first be removed to
+        make space, or None. `end` is the end of the log without the batch.
 
         Raises QueueFull or OverflowDropped, or MessageTooLarge if the batch would not fit even in an empty partition.
         """
@@ -255,8 +257,8 @@ CHOSEN_AMONG = 100_000
 
 @frozen
 class QueueGroupDepth:
-    """Computes the backlog of a queue group that has its own depth limit, and which records it drops. This class does
-    no I/O.
+    """Computes the backlog of a queue group that has a backlog limit, and chooses the records to drop when the limit is
+    exceeded. This class does no I/O.
 
     The backlog consists of the records that are ready, waiting behind their key, leased to workers, or not yet tracked
     by the group. Delayed records wait for a time and parked records wait for an operator, not for a worker. They may be
@@ -278,22 +280,24 @@ class QueueGroupDepth:
 
     @property
     def at_once(self) -> int:
-        """Maximum number of tracked records that the group drops in one entry."""
+        """Maximum number of enqueued records that the queue group drops in one log entry."""
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
     def chooses(self) -> bool:
-        """Whether the queue group must enqueue records before it can choose which of them to drop."""
+        """Whether the overflow policy selects individual records to drop, so that the queue group must first add them
+        to its delivery state (enqueue them)."""
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
     def known(self) -> int:
-        """Number of records in the backlog that the group already tracks."""
+        """Number of records in the backlog that the queue group has already added to its delivery state."""
         leased = self.state.leases.outstanding - self.acked if self.counts_leased else 0
         return self.state.ready + len(self.state.waiting) + leased
 
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-        """Return the group's depth, like ``measured``. Its bytes are estimated from its share of the records."""
+        """Return the record count, size and age of the queue group's backlog. The size is estimated from the group's
+        share of the records in the log."""
         state = self.state
         records = max(0, self.known + extents.hidden.visible(state.frontier, end))
         if not records:
@@ -315,7 +319,8 @@ class QueueGroupDepth:
         return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
-        """Return how many records fit within the count and size limits, with no headroom, or None if all of them do."""
+        """Return how many of the queue group's records fit within its count and size limits, with no headroom, or None
+        if all of them do."""
         records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
@@ -337,8 +342,8 @@ class QueueGroupDepth:
         return Offset(below) if below > self._idle(0) else None
 
     def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
-        """Return the enqueued records to drop because of their low priority or because sampling excludes them: as many
-        as exceed the limit, or all of that kind."""
+        """Return the offsets of the records that a full queue group should drop under the lowest-priority or sampling
+        overflow policy. These are as many as exceed the limit, or all candidates if there are fewer."""
         depth = self.depth(extents, end, 0, wall_ms)
         count = min(self.known - _fitting(self.limit, depth), self.at_once)
         if depth.beyond(self.limit) is None or count <= 0:
@@ -366,7 +371,8 @@ class QueueGroupDepth:
 def rooms(
     queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
 ) -> list[QueueGroupDepth]:
-    """Return the limited queue groups that apply backpressure or, with `drops`, those that drop records.
+    """Return a backlog calculator for each queue group whose backlog limit blocks or rejects producers. With `drops`,
+    return one for each queue group whose limit drops records instead.
 
     A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
     only the age is handled here, and ``queues.expiry_sweeper`` handles the rest.
@@ -385,8 +391,9 @@ def rooms(
 
 
 def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
-    """Return the limit beyond which the oldest records are dropped under any overflow policy. Nothing else reduces the
-    backlog's age, and even a sample may be too large."""
+    """Return the backlog limit beyond which a queue group drops its oldest records, even if its overflow policy
+    normally drops others. Only dropping the oldest records reduces the backlog's age, and even a sampled backlog may be
+    too large."""
     match limit.overflow:
         case Overflow.SAMPLE:
             most = SAMPLED_UP_TO * limit.max_records, SAMPLED_UP_TO * limit.max_bytes
@@ -398,7 +405,7 @@ def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
 
 
 def _fitting(limit: DepthLimit, depth: Depth) -> int:
-    """Return how many records of `depth` fit within the count and size of `limit`, with some headroom."""
+    """Return how many records of the backlog `depth` fit within the count and size of `limit`, with some headroom."""
     most = depth.records
     if limit.max_records:
         most = min(most, limit.max_records - limit.max_records // SPARE)
@@ -422,7 +429,8 @@ Starts = Mapping[GroupId, tuple[Term, Offset]]
 
 
 class ConsumedPositions:
-    """Tracks the positions of a partition's readers, which determine its depth and what a trim must keep.
+    """Tracks how far consumer groups and queue groups have read each partition. This determines the partition's backlog
+    and which old records must be kept.
 
     Queue groups keep their positions in the partition itself. Consumer groups keep theirs with their coordinators,
     often on other nodes, and this node receives them periodically. They are slightly stale, which is safe for known
@@ -453,8 +461,8 @@ class ConsumedPositions:
         self._agreed: Starts = {}
 
     def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Set the start offset for new groups past the records that all known groups have finished, and return these
-        offsets."""
+        """Advance the offset at which new groups start in each partition to just after the records that all known
+        groups have finished, and return these offsets."""
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
             found, done_below = self._find(group), self.done_below(group, now)
@@ -466,12 +474,14 @@ class ConsumedPositions:
         return starts
 
     def update(self, consumers: Mapping[GroupId, Consumers], as_of: Tick, starts: Starts) -> None:
-        """Store the consumer groups of each partition as of `as_of`. Partitions that are missing are unknown. `starts`
-        are the offsets that were announced when the coordinators were polled."""
+        """Store the consumer group positions of each partition, as polled from the coordinators at time `as_of`. The
+        positions of a partition that is not listed are unknown. `starts` are the start offsets for new groups that
+        ``announce`` had set at the time of the poll."""
         self._consumers, self._as_of, self._agreed = consumers, as_of, starts
 
     def is_known(self, group: GroupId, now: Tick) -> bool:
-        """Whether ``lowest_unconsumed`` covers all readers: their positions were received, and not too long ago."""
+        """Whether the positions of the partition's consumer groups have been received and are still recent, so that
+        ``lowest_unconsumed`` covers all readers."""
         return self._of(group) is not None and not self._is_stale(now)
 
     def lowest_unconsumed(self, group: GroupId) -> Offset | None:
@@ -503,24 +513,25 @@ class ConsumedPositions:
         return None if consumers is None or lowest is None else consumers.lowest_group
 
     def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
-        """Return the offset from which records must stay, because a queue group retains what it, or any group, has not
-        finished. Return None if no group requires that, and 0 if all groups count and their positions are unknown."""
+        """Return the first offset that must not be deleted, because a queue group is configured to retain the records
+        that it, or any other group, has not finished. Return None if no queue group retains records. Return 0 if
+        records are retained for all groups and their positions are unknown."""
         queues = self.queues(group)
         needed = None if queues is None else queues.needed_from()
         return None if queues is None or needed is None else self._agreeable(group, queues, needed, now)
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
-        """Return the offset below which records may be removed at once, because a queue group deletes acknowledged
-        records and no other group still needs them. Return None if no group requests that or the topic does not allow
-        it. The result never exceeds ``kept_from``."""
+        """Return the offset below which records may be deleted at once, because a queue group is configured to delete
+        acknowledged records and no other group still needs them. Return None if no queue group is configured that way
+        or the topic does not allow it. The result never exceeds ``kept_from``."""
         queues = self.queues(group)
         if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
         return self._agreeable(group, queues, queues.done_below(), now)
 
     def _agreeable(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
-        """Lower the offset `needed` to the position of the slowest consumer group, if consumer groups must be waited
-        for."""
+        """Return the offset `needed`, lowered to the position of the slowest consumer group if records are retained for
+        all groups. In that case, return 0 while the positions are unknown."""
         if not queues.keeps_for_all():
             return needed
         consumers = self._of(group)
@@ -529,7 +540,9 @@ class ConsumedPositions:
         return needed if consumers.lowest is None else min(needed, consumers.lowest)
 
     def agreed(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
-        """Return the offset, at most `done_below`, below which the leader of `term` may remove records now."""
+        """Return the offset below which the leader of `term` may delete acknowledged records now. It is `done_below`,
+        but if records are retained for all groups, it is capped at the start offset for new groups as of the last poll
+        of the coordinators."""
         queues = self.queues(group)
         if self._as_of is None or queues is None or not queues.keeps_for_all():
             return done_below
@@ -553,7 +566,7 @@ class ConsumedPositions:
 
 
 def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
-    """Return the start offset that the leader of `term` announced, or 0."""
+    """Return the start offset for new groups that the leader of `term` announced, or 0 if it announced none."""
     since, start = starts.get(group, (term, Offset(0)))
     return start if since == term else Offset(0)
 

@@ -102,7 +102,8 @@ class SettledBatches:
         """Entries that were proposed and may not be applied yet."""
 
     def draft(self, batch: CheckedBatch, stamp: tuple[int, int], settled: Sequence[Settle]) -> Proposal:
-        """Return the proposal for `batch` and any `settled` messages. It must be proposed before anything else.
+        """Return the Raft proposal that appends `batch` and settles (for example, acknowledges) the queue messages in
+        `settled`. The caller must propose it before any other entry.
 
         Raises LeaseExpired if a message can no longer be settled, AlreadyProcessed if the work was done before, and
         Unavailable if neither is known yet.
@@ -130,7 +131,8 @@ class SettledBatches:
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
     def proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
-        """Record that a batch with `settled` was proposed as entry `index`."""
+        """Record that log entry `index` settles the queue messages in `settled`, so that conflicting batches are
+        rejected while it is in flight."""
         self._in_flight.append(_InFlight(index, _effects(settled)))
 
     def _remembers(self, group: QueueId, key: bytes) -> bool:
@@ -245,7 +247,8 @@ class PartitionLeader:
     def _append_batch(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, wall_ms: int, room: DepthContext | None
     ) -> None:
-        """Append a batch. A duplicate is already in the log, so the expected offset and depth limits do not apply."""
+        """Append a batch. A duplicate is already in the log, so the expected offset and the backlog limits are not
+        checked for it."""
         request = append.request
         self._admit(request.acks, request.limits.min_in_sync, now)
         if (batch.producer_id or batch.transaction) and request.acks not in _REPLICATED:
@@ -317,8 +320,9 @@ class PartitionLeader:
         return index
 
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
-        """Trim the log until `batch`, which is in `draft`, fits, or raise the error that rejects it. Nothing is trimmed
-        for a batch that could not be appended afterwards."""
+        """Enforce the backlog limits for `batch`: propose to remove old records until it fits, or raise the error that
+        rejects it. `draft` is the batch's Raft proposal. No records are removed for a batch that could not be appended
+        afterwards."""
         replica, stamp, machine = self.group, draft.stamp, self._machine
         assert machine is not None
         assert stamp is not None
@@ -339,7 +343,8 @@ class PartitionLeader:
             self._propose(Proposal(commands.VERSION, 0, body, stamp=stamp), EntryKind.COMMAND)
 
     def _expect_room(self, draft: Proposal) -> None:
-        """Raise an error unless the log can take `draft` and a preceding trim now."""
+        """Raise an error unless the Raft log can now accept both the proposal `draft` and a preceding command that
+        removes old records."""
         try:
             self.group.node.expect_room(draft.size + TRIM_BYTES_MAX)
         except (raft.NotLeader, raft.TooMuchUncommitted) as error:
@@ -370,7 +375,7 @@ class PartitionLeader:
                 )
 
     def _has_all_in_sync(self, at_least: int, now: Tick) -> bool:
-        """Return whether all voters are in sync, and there are `at_least` that many.
+        """Return whether all voters are in sync and their number is at least `at_least`.
 
         The announced set is updated as soon as a node dies, restarts or runs out of disk space, so only the lag needs
         to be checked here.
@@ -414,8 +419,9 @@ class PartitionLeader:
         return True
 
     def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
-        """Check that an entry at `log_tick` may acknowledge messages within their transaction. Raises FencedProducer,
-        or NotReady if the partition first has to be enlisted, or enlisted again, with the transaction's coordinator."""
+        """Check that the operation `op` may acknowledge queue messages as part of a producer's transaction at time
+        `log_tick`. Raises FencedProducer, or NotReady if the partition first has to register, or register again, with
+        the transaction's coordinator."""
         assert self._overlay is not None
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
@@ -423,7 +429,8 @@ class PartitionLeader:
             raise NotReady("the transaction is not open in this partition: try again", field="transaction")
 
     def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
-        """Record that the proposed entry `index` acknowledges messages within their transaction."""
+        """Record that the proposed log entry `index` acknowledges queue messages as part of a producer's
+        transaction."""
         assert self._overlay is not None
         with suppress(RaftmqError):  # another op of the entry came before it: replicas reject this one as well
             self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)

@@ -1,5 +1,5 @@
-"""Measures the record values in appended batches, for queue groups whose depth limit counts only values. This module
-does no I/O.
+"""Measures the record values in appended batches, for queue groups whose backlog limit counts only the size of values.
+This module does no I/O.
 
 A group knows the sizes of the records that it has enqueued. A limit that rejects producers must also count the newest
 batches, which are not enqueued yet, so the leader records their sizes when it admits them.
@@ -47,8 +47,9 @@ class AppendedValues:
         del self._batches[: self._position(below)]
 
     def since(self, offset: int, end: int) -> tuple[int, int]:
-        """Return the first offset from `offset` on that is in a recorded batch, or else `end`, and the size of the
-        values from there on. A partly included batch counts in proportion."""
+        """Return the first offset at or after `offset` whose batch size was recorded, and the total size of the record
+        values from there on. Return `end` and 0 if there is no such offset. A partly included batch counts in
+        proportion."""
         at = self._position(offset)
         if at == len(self._batches):
             return end, 0

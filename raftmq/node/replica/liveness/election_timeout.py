@@ -39,8 +39,9 @@ class LoopLag:
 
     @property
     def expected(self) -> int:
-        """The expected next delay. It is capped at the worst recent delay: the deviation falls slowly, so four
-        deviations are too many for a loop that is only occasionally late."""
+        """The expected delay of the event loop, in milliseconds: the mean plus four deviations, capped at the worst
+        recent delay. The cap is needed because the deviation falls slowly, which would overestimate a loop that is only
+        occasionally late."""
         return int(min(self._worst, self._mean + DEVIATIONS * self._deviation))
 
 
@@ -138,9 +139,9 @@ class AdaptiveTimeout:
     # -- heartbeats and acknowledgements -----------------------------------------------------------------------------
 
     def may_beat(self, node: NodeId, now: Tick) -> bool:
-        """Return whether a due heartbeat should be sent to `node`. A node that is sent more messages than it reads
-        falls further and further behind, also with votes and records. So it gets the next heartbeat once it has
-        acknowledged some, but always at least two per election timeout."""
+        """Return whether a due heartbeat should be sent to `node`. Heartbeats are skipped while too many are
+        unacknowledged, because a node that cannot keep up would also fall further behind with votes and records. At
+        least two are sent per election timeout."""
         answers = self._answers.get(node)
         return answers is None or answers.owed < AHEAD or now - answers.asked_at >= self._of[node] // 2
 
@@ -169,7 +170,8 @@ class AdaptiveTimeout:
     # -- election timeouts -------------------------------------------------------------------------------------------
 
     def with_leader(self, leader: ReplicaId | None) -> int:
-        """Return how long `leader` may be silent or, for None, how long a majority may take to respond."""
+        """Return the election timeout for a follower of `leader`, in milliseconds. If `leader` is None, return how long
+        a majority may take to respond."""
         return self._majority if leader is None else self._of.get(leader.node, self._majority)
 
     def _timeout(self, late: int) -> int:

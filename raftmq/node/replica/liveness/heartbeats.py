@@ -111,9 +111,9 @@ class NodeHeartbeats:
         old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
-        """Call `listener` with a node and Raft groups (None for all) just before that node's heartbeats stop counting
-        as contact with its replicas (``leader_contact``, ``follower_contact``). Silence is not reported; see
-        ``is_steady``."""
+        """Register `listener` to be called just before a node's heartbeats stop proving that its replicas are reachable
+        (``leader_contact``, ``follower_contact``). It receives the node and the affected Raft groups, or None for all.
+        It is not called for a node that merely goes silent; see ``is_steady``."""
         self._shaken = listener
 
     def set_disk(self, level: DiskLevel) -> None:
@@ -269,7 +269,8 @@ class NodeHeartbeats:
         return node in self._dead or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
 
     def is_short(self, member: ReplicaId) -> bool:
-        """Return whether this replica's disk is nearly or completely full, or its node is about to stop."""
+        """Return whether the node that hosts the replica `member` is low on disk space, out of disk space, or shutting
+        down."""
         peer = self._peers.get(member.node, _UNKNOWN_PEER)
         return peer.disk is not DiskLevel.AMPLE or peer.is_leaving
 
@@ -302,8 +303,8 @@ class NodeHeartbeats:
         return NodeHeartbeatAck(beat.sequence, peer.held_version, dict(sorted(peer.disputed.items()))), changed
 
     def term_changed(self, group: GroupId) -> None:
-        """Update the list of leadership claims that this node disputes, after the local replica changed its term, or
-        was created or removed."""
+        """Recheck whether this node accepts each peer's claim to lead the Raft group. Call this after the local replica
+        has changed its term, or was created or removed."""
         for peer in self._peers.values():
             if group in peer.held:
                 self._dispute(peer, group)
@@ -318,7 +319,8 @@ class NodeHeartbeats:
     # -- queries -----------------------------------------------------------------------------------------------------
 
     def last_contact(self, replica: Replica, member: ReplicaId) -> Tick:
-        """Return when `member` was last known to follow the local leader, or to lead the local follower."""
+        """Return when heartbeats last confirmed that `member` follows the local `replica` or, if the local replica is a
+        follower, that `member` leads it."""
         contact = self.follower_contact if replica.is_leader else self.leader_contact
         return contact(replica.id, replica.node.term, member)
 
@@ -481,9 +483,9 @@ class ReplicaTimers:
                 self.wake(node)
 
     def _heard_since(self, now: Tick) -> Tick:
-        """Return the time since which a node must have been heard for idle groups that rely on it to keep their timers
-        suspended. That silence plus one heartbeat interval must be less than the shortest current election timeout of
-        any group."""
+        """Return the cutoff time for silent peers: idle Raft groups keep their election timers suspended only while the
+        peers that they rely on were heard after it. The allowed silence plus one heartbeat interval must be less than
+        the shortest current election timeout of any group."""
         return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
     def _rests(self, replica: Replica, since: Tick) -> bool:

@@ -52,7 +52,8 @@ class Barriers:
             done(False)
 
     def granted(self, replica: Replica, number: int, index: LogIndex | None) -> None:
-        """Record that the Raft core confirmed the read at `index`, or never will if `index` is None."""
+        """Handle the Raft core's answer to a linearizable read request. The read waits until `index` is applied, or
+        fails if `index` is None."""
         asked = self._asked.pop(number, None)
         if asked is None:
             return
@@ -62,8 +63,8 @@ class Barriers:
             heappush(self._applying.setdefault(replica.id, []), (index, number, asked[1]))
 
     def watch(self, replica: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
-        """Call ``done`` as soon as the record at `offset` is committed, and (`stable`) no transaction before it is
-        open. Returns a number for ``unwatch``."""
+        """Call ``done`` as soon as the record at `offset` is committed. With `stable`, also wait until no transaction
+        before it is open. Return an id to pass to ``unwatch``."""
         number = next(self._numbers)
         self._watches.setdefault(replica.id, {})[number] = (offset, stable, done)
         return number
@@ -228,7 +229,8 @@ class LeaderTable:
             self._announce(replica, now)
 
     def vouch(self, replica: Replica) -> None:
-        """Advertise the group in the heartbeats to all nodes with a replica of it, if this node leads it."""
+        """If this node leads the replica's Raft group, include that leadership in its heartbeats to all nodes that have
+        a replica of the group."""
         if replica.leadership is not None:
             membership = self._vouched[replica.id] = replica.node.membership
             replica.leadership.voters_changed()
@@ -337,7 +339,8 @@ class ElectionLimiter:
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def entered(self, replica: Replica) -> None:
-        """Handle a possible change of term. A group stops being new with its first term."""
+        """Stop treating the replica's Raft group as newly created once it has entered its first term. Call this
+        whenever the term may have changed."""
         if replica.node.term:
             self._new.pop(replica.id, None)
             self._first_word.pop(replica.id, None)

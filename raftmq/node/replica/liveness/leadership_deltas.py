@@ -43,7 +43,8 @@ class LedGroups:
         self._change(group)
 
     def for_holder_of(self, version: int) -> LedSet:
-        """Return the update from `version` to the current version. Version 0 gets the whole set."""
+        """Return the changes to the set of Raft groups that this node leads, for a peer that has `version` of the set.
+        A peer with version 0 gets the whole set."""
         if version < self._since:
             return LedSet(self.version, dict(sorted(self.terms.items())))
         changes = {group: self.terms.get(group, _LEFT) for group in sorted(self._changed_in)}
@@ -65,8 +66,9 @@ class LedGroups:
 def differences(
     led: LedSet, held: Mapping[GroupId, Term], held_version: int
 ) -> tuple[list[tuple[GroupId, Term]], list[GroupId]] | None:
-    """Return the leaderships that are new in `led`, and the groups whose leadership in `held` has ended. Return None if
-    `led` is a delta that does not apply to the held version."""
+    """Compare a peer's update `led` of the Raft groups that it leads with the previously known set `held`. Return the
+    new (group, term) pairs and the groups whose known leadership has ended. Return None if the update is a delta that
+    does not apply to `held_version`."""
     if led.since and not led.since <= held_version <= led.version:
         return None
     new = [(group, term) for group, term in sorted(led.terms.items()) if term not in (_LEFT, held.get(group))]

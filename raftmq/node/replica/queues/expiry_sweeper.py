@@ -68,8 +68,9 @@ class Sweeper:
     # -- for calls ---------------------------------------------------------------------------------------------------
 
     def urgent_below(self, state: QueueGroup) -> int:
-        """Return the offset below which records must be enqueued before a grant, because one has a priority or the
-        group may be over its limit."""
+        """Return the offset below which records must be added to the queue group's delivery state (enqueued) before any
+        message is leased, or 0 if there is no need. This is needed if one of them has a priority or the group may be
+        over its backlog limit."""
         leader = self._leader
         is_over = self._limits_values or self._kept(state) is not None
         below = leader.next_offset if is_over else min(leader.machine.prioritized_below, leader.next_offset)
@@ -85,7 +86,8 @@ class Sweeper:
         return True
 
     def before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
-        """Submit the removal of the records that exceeded the group's limit when `call` arrived."""
+        """Submit the removal of the records that exceeded the queue group's backlog limit when the receive `call`
+        arrived. Call this before leasing messages to it."""
         if (op := self._overflow_op(state, call.horizon)) is not None:
             self._leader.submit(op, self._note_overflow)
 
@@ -98,8 +100,8 @@ class Sweeper:
                 await self._round(0, self._counted_below)
 
     async def purge(self, timeout_ms: int) -> int:
-        """Remove all records that are neither leased nor parked, and return their number. Some may already be removed
-        if this raises DeadlineExceeded, NotLeader or a similar error."""
+        """Remove all records of the queue group that are neither leased nor dead-lettered (parked), and return their
+        number. Some may already be removed if this raises DeadlineExceeded, NotLeader or a similar error."""
         op, purged = Sweep(self._group.queue, Cause.PURGED, self._leader.next_offset), 0
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -118,8 +120,8 @@ class Sweeper:
     # -- timers ------------------------------------------------------------------------------------------------------
 
     def tend(self, state: QueueGroup) -> None:
-        """Start removing expired or excess records if that is due. This runs in each pass, after the calls were
-        served."""
+        """Start removing the queue group's expired or excess records if that is due. This runs each time after the
+        pending receive calls are served."""
         if self.due_in_ms(state) == 0:
             self._begin(GRACE_MS)
 
@@ -182,7 +184,8 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """Return the offset up to which records must be enqueued even if no receive call is waiting."""
+        """Return the offset below which records must be added to the queue group's delivery state (enqueued), even if
+        no receive call is waiting."""
         if self._group.reads_ahead and has_room(state):
             return self._leader.next_offset
         return self.urgent_below(state)
@@ -222,8 +225,8 @@ class Sweeper:
         return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), keep, keep_bytes)
 
     def _kept(self, state: QueueGroup) -> int | None:
-        """Return how many unleased records fit an exactly enforced limit, or None if there is none or it is not
-        exceeded."""
+        """Return how many unleased records the queue group may keep under a backlog limit that is enforced exactly,
+        without headroom. Return None if it has no such limit or does not exceed it."""
         record, leader = self._group.record, self._leader
         if not record.settings.drops_exactly or self._limits_values:
             return None
@@ -231,8 +234,9 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Return the operation that removes the excess records before `horizon`, or None. Records that are not enqueued
-        count only if the group cannot enqueue them, because some may not be messages."""
+        """Return the operation that drops the records before offset `horizon` that exceed the queue group's backlog
+        limit, or None. Records that are not yet in the group's delivery state count only if it has no capacity to add
+        them, because some may not be messages."""
         arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         if self._limits_values:
             op = self._values_op(state, horizon)
@@ -318,5 +322,5 @@ class Sweeper:
 
 
 def _first_mortal(state: QueueGroup) -> int:
-    """Return the first record that can still expire by age."""
+    """Return the offset of the queue group's first unfinished record that can still expire by age."""
     return next(state.open.offsets(state.expired_below), state.frontier)

@@ -88,8 +88,8 @@ _byte_size = methodcaller("ByteSize")
 
 
 class QueueGroupLeader:
-    """The leader of one queue group in one partition, as the module docstring describes. Every call raises NotLeader if
-    leadership ends before it had any effect."""
+    """Serves the receive, settle and other calls of one queue group in one partition that this node leads. Every call
+    raises NotLeader if leadership ends before it had any effect."""
 
     def __init__(self, leader: QueueLeader, record: QueueGroupRecord) -> None:
         self.leader = leader
@@ -129,8 +129,8 @@ class QueueGroupLeader:
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether records are enqueued as they arrive, in order to park (dead-letter) them on time or to keep the
-        group's depth accurate."""
+        """Whether records are added to the queue group's delivery state as they arrive, so that they are dead-lettered
+        on time or the backlog count stays accurate."""
         settings = self.record.settings
         return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
@@ -199,8 +199,8 @@ class QueueGroupLeader:
         return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
     def _leave(self, worker: str) -> None:
-        """End a departing worker's receive calls without messages, including those with a grant in flight, and remove
-        it from the list of workers."""
+        """End a departing worker's receive calls without messages, including those whose lease request is in flight,
+        and remove it from the list of workers."""
         for call in [*self._pending, *self._granted]:
             if call.request.worker == worker and not call.is_abandoned:
                 self._abandon(call)
@@ -228,7 +228,8 @@ class QueueGroupLeader:
         return pending
 
     def end_wait(self, pending: PendingReceive) -> None:
-        """Stop a receive call from waiting. It gets the messages of a grant that is already in flight, or none."""
+        """Stop a receive call from waiting. It returns no messages unless a lease request for it is already in
+        flight."""
         self._pending.mark_due(pending)
         self.leader.wake()
 
@@ -248,7 +249,7 @@ class QueueGroupLeader:
             self._release(granted, secret, granted.offsets)
 
     async def _deliver(self, granted: Granted, secret: bytes, max_bytes: int) -> list[Delivery]:
-        """Return the messages of a lease, in order.
+        """Read the records of a newly granted lease, and return them as deliveries, in order.
 
         Messages beyond `max_bytes` are released. Those in an unreadable batch are parked, because redelivery would not
         help. A record that is no longer in the log has left the lease, through a seek or because the lease ended;
@@ -291,8 +292,9 @@ class QueueGroupLeader:
         return deliveries
 
     def _cached_deliveries(self, granted: Granted, max_bytes: int) -> list[Delivery] | None:
-        """Return what ``_deliver`` would, without a Python step for each message, in the common case: the first
-        delivery of consecutive records that are in the cache and within `max_bytes`. Return None otherwise."""
+        """Build the deliveries of a lease on a fast path with no Python code per message, or return None if it does not
+        apply. It applies to the first delivery of consecutive records that are in the cache and fit within
+        `max_bytes`."""
         offsets = granted.offsets
         if not offsets or granted.again or offsets != list(range(offsets[0], offsets[0] + len(offsets))):
             return None
@@ -422,7 +424,8 @@ class QueueGroupLeader:
     # -- serving pending calls ---------------------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Propose leases (grants) for the pending receive calls, and then any other work that is due."""
+        """Propose leases for the pending receive calls, end the calls that have timed out, and start any removal of
+        expired or excess records that is due."""
         state, self._is_held = self.state, False
         if self._pending:
             self.configure()
@@ -457,9 +460,9 @@ class QueueGroupLeader:
         return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
-        """Lease ready messages to the pending receive calls. Several calls share them, because the first would
-        otherwise take all. A single call gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below``
-        for `urgent`."""
+        """Lease ready messages to the pending receive calls. The messages are divided among the calls, because the
+        first would otherwise take all. A single call gets whatever is ready when its lease request is applied. Records
+        below offset `urgent` must be enqueued first (see ``Sweeper.urgent_below``)."""
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
@@ -483,13 +486,15 @@ class QueueGroupLeader:
             self._grant(pending, count)
 
     def _run_max(self, call: PendingReceive) -> int:
-        """Return the maximum number of messages with one key to lease to a call. 0 means one."""
+        """Return the maximum number of messages with the same key that one receive call may lease at once. A result of
+        0 means the default of one message."""
         run_max = call.request.run_max
         is_wanted = run_max > 1 and self.record.settings.ordered_by_key
         return run_max if is_wanted and self.leader.settings_context().has_sweeps else 0
 
     def _answer_due(self, state: QueueGroup | None) -> None:
-        """End the receive calls whose wait has timed out and that have no grant in flight."""
+        """Send an empty response to the receive calls whose wait has timed out and that have no lease request in
+        flight."""
         for pending in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
             self._pending.remove(pending)
             pending.answer.set_result((NOTHING, b""))
@@ -536,8 +541,8 @@ class QueueGroupLeader:
         self.leader.submit(grant, done)
 
     def close(self, error: RaftmqError) -> None:
-        """Fail pending receive calls with `error`. Calls with a grant in flight fail too if it gives them no
-        messages."""
+        """Fail the pending receive calls with `error`. A call whose lease request is in flight fails too if that
+        request yields no messages."""
         self._closed = error
         self.fail_pending(error)
 
@@ -588,8 +593,9 @@ class QueueGroupLeader:
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
-        """Fail the pending calls if an op that they need cannot be proposed now; their clients will retry. Retrying
-        here would be rejected in every pass of the event loop while leadership is being transferred."""
+        """Fail the pending receive calls if `answer` says that a queue operation they need could not be proposed; their
+        clients will retry. Retrying here would be rejected in every pass of the event loop while leadership is being
+        transferred."""
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
             self.fail_pending(answer)
 

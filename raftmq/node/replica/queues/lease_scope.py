@@ -48,7 +48,8 @@ class LeaseScope:
 
 
 def _exists(state: QueueGroup, lease_id: LeaseId, secret: bytes) -> bool:
-    """Return whether the group has this lease, or the lease of a message that has moved out of it."""
+    """Return whether the queue group has a lease with this id and secret. If messages were moved from that lease to
+    another one, check the other lease instead."""
     moved = state.leases.moved.get(lease_id, {})
     lease = state.leases.get(next(iter(moved.values()), lease_id))
     return lease is not None and lease.secret == secret

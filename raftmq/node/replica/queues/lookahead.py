@@ -35,17 +35,19 @@ WAITING_MAX = 1_048_576
 
 
 def idle_count(state: QueueGroup) -> int:
-    """Return the number of records that are ready, waiting or delayed."""
+    """Return the number of a queue group's unleased records that are ready, blocked behind an earlier record with the
+    same key, or delayed."""
     return state.ready + len(state.waiting) + len(state.delayed)
 
 
 def has_room(state: QueueGroup) -> bool:
-    """Return whether the group may enqueue records that no call has requested."""
+    """Return whether the queue group's delivery state has capacity for more records than receive calls have asked
+    for."""
     return idle_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
 
 
 class Lookahead:
-    """Enqueues records for one queue group during one leader term."""
+    """Adds a partition's records to one queue group's delivery state (enqueues them) during one leader term."""
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self.is_busy = False
@@ -66,8 +68,8 @@ class Lookahead:
         return self.is_busy and not self._next
 
     def covered(self, state: QueueGroup) -> int:
-        """Return the offset below which all records will be enqueued by the time an operation submitted now is
-        applied."""
+        """Return the offset below which all records will be in the queue group's delivery state by the time an
+        operation submitted now is applied."""
         return max(state.frontier, self._next)
 
     def keep_delay(self) -> None:
@@ -82,8 +84,8 @@ class Lookahead:
         return next(former, self._group.record.settings.delay_ms)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
-        """Start enqueueing records if receive calls for `wanted` messages would leave too few ready, or need the
-        records before `urgent`."""
+        """Start adding records to the queue group's delivery state if leasing `wanted` messages would leave too few
+        ready, or if records below offset `urgent` have not been added yet."""
         missing = wanted + AHEAD - state.ready
         if missing > 0:
             missing += STEP_AHEAD  # otherwise each call would need its own enqueue entry
@@ -129,14 +131,16 @@ class Lookahead:
         return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at)
 
     def end(self, error: RaftmqError | None) -> None:
-        """Wake the waiters, because the enqueue or the leadership has ended."""
+        """Finish the current enqueue operation, because it has completed or the leadership has ended. Wake the callers
+        that wait for it, with `error` if there is one."""
         self.is_busy, self.arriving, self._next = False, 0, 0
         waiting, self._waiting = self._waiting, []
         for ended in waiting:
             complete_future(ended, error and error.copy())
 
     async def step(self, below: int) -> None:
-        """Commit one more entry towards enqueueing the records before `below`, which must be visible and unseen."""
+        """Add the next records below offset `below` to the queue group's delivery state, and wait for that one log
+        entry to commit. The records must be visible to consumers and not added yet."""
         group, state = self._group, self._group.state
         if state is None:
             await group.leader.execute(group.configure_op())

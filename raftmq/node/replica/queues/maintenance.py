@@ -109,7 +109,8 @@ class QueueMaintenance:
             self._look_at(partition)
 
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
-        """Apply a metadata change: new and altered groups at once, and everything else in the next run."""
+        """Apply a change of the cluster metadata. New and altered queue groups are updated at once, and other changes
+        are handled in the next maintenance run."""
         groups = differences(before.queue_groups, image.queue_groups)
         for topic in map(image.topic_by_id, sorted({group.topic_id for _, group in groups if group})):
             for partition in () if topic is None else topic.partitions:
@@ -197,8 +198,9 @@ class QueueMaintenance:
         self._replicas.touch(partition)
 
     def _tick_again(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose another tick at once if the last one, which handles a limited number of timers, left some over.
-        Timers that have become due since wait for the next run."""
+        """Propose another entry that advances the queue's clock if the last one left expired timers unhandled, as each
+        entry handles only a limited number. Timers that have become due since then wait for the next maintenance
+        run."""
         machine = leader.machine
         if machine.queues.due().is_over(Now(machine.log_tick, machine.wall_ms)):
             self._tick(partition, leader)
@@ -254,9 +256,9 @@ class QueueMaintenance:
     # -- holding -----------------------------------------------------------------------------------------------------
 
     def hold(self, partition: GroupId, below: Offset) -> bool:
-        """Start copying the records below an offset that queue groups still need out of the log, so that it can be
-        trimmed. Return False if one does not fit or cannot be read. It then stays in the log, with all later
-        records."""
+        """Start copying the records below an offset that queue groups still need out of the log, so that this part of
+        the log can be deleted. Return False if a record cannot be read or there is no capacity for it. That record then
+        stays in the log, with all later records."""
         machine = self._replicas.led[partition].machine
         assert isinstance(machine, PartitionMachine)
         size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
@@ -285,8 +287,8 @@ class QueueMaintenance:
             return  # the trim will be tried again
 
     async def _enqueue_all(self, partition: GroupId, leader: QueueLeader, below: Offset) -> None:
-        """Enqueue all records before an offset in every queue group, because scheduled records also have to be copied
-        out of the log before a trim."""
+        """Add all records before an offset to the delivery state of every queue group, because scheduled records also
+        have to be copied out of the log before that part of it is deleted."""
         topic, below = self._groups_of(partition), min(below, leader.next_offset)
         for record in () if topic is None else topic.groups:
             group = leader.group(record)
@@ -294,8 +296,8 @@ class QueueMaintenance:
                 await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
-        """Return the operations that copy these records out of the log, up to the first that does not fit or cannot be
-        read. The log is not trimmed past that record."""
+        """Return the operations that copy the given records out of the log for a queue group, up to the first record
+        that cannot be read or for which there is no capacity. That record and all later ones stay in the log."""
         ops: list[Hold] = []
         size = leader.machine.queues.held.bytes
         for offset in pinned:

@@ -138,7 +138,8 @@ async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
 
 
 async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
-    """Return records in one state and the offset to continue from, which is None if there are no more.
+    """List a queue group's records in one delivery state without leasing them. Also return the offset to continue from,
+    or None if there are no more.
 
     A group enqueues records when a worker receives. If unseen records may be in this state, some are enqueued first,
     and the caller may have to continue even though it got none.

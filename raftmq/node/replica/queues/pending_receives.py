@@ -120,8 +120,8 @@ class PendingReceives:
         self.wanted -= call.request.messages
 
     def shares(self, ready: int) -> Callable[[ReceiveRequest], int]:
-        """Return a function that gives a call's share of `ready` messages. A call that competes with no other gets all
-        it can."""
+        """Return a function that computes how many of the `ready` messages a receive call gets, in proportion to its
+        worker's weight. A call that is alone at its priority gets as many as one lease allows."""
         weights = dict(self._weights)
 
         def share(request: ReceiveRequest) -> int:
@@ -137,8 +137,8 @@ class PendingReceives:
         self._turn_left -= count
 
     def mark_due(self, call: PendingReceive) -> None:
-        """Mark a receive call's wait as ended. The call may already have left this collection because a grant is in
-        flight for it."""
+        """Mark a receive call's wait as ended. The call may no longer be in this collection, because a lease request
+        for it is in flight."""
         call.is_due = True
         if call in self:
             self._due[call] = None
@@ -150,8 +150,8 @@ class PendingReceives:
 
 
 def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
-    """Return `granted` for a retried receive call, without the records that are no longer under its lease. They may be
-    settled, or leased to another worker."""
+    """Return the original lease result `granted` for a retried receive call, without the records that are no longer
+    under that lease. Those records may have been settled, or leased to another worker."""
     lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
     held = set(lease.open_offsets() if lease else ())
     return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])

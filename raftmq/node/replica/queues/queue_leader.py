@@ -150,8 +150,9 @@ class QueueLeader:
     # -- ops ---------------------------------------------------------------------------------------------------------
 
     def submit(self, op: QueueOp, done: Done, enlistment: Enlistment | None = None) -> None:
-        """Add the queue operation `op` to the next log entry. A Reserve needs `enlistment` unless its transaction is
-        open in this partition."""
+        """Add the queue operation `op` to the next log entry. A transactional acknowledgement (``Reserve``) needs
+        `enlistment`, the partition's registration with the coordinator, unless its transaction is already open in this
+        partition."""
         if self.is_closed:
             done(_leadership_over())
             return
@@ -315,7 +316,8 @@ class QueueLeader:
         self.partitions.replicas.touch(self.partition)
 
     def _joins(self, op: Reserve, submitted: Submitted, log_tick: int) -> bool:
-        """Return whether messages may be acknowledged in their transaction. If not, fail the op."""
+        """Return whether the transactional acknowledgement `op` may join its producer's transaction in this partition.
+        If not, report the error to the operation's callback."""
         try:
             self._partition_leader().expect_transaction(op, submitted.enlistment, log_tick)
         except RaftmqError as error:

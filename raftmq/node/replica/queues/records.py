@@ -179,14 +179,15 @@ class Records:
         return wanted
 
     def _is_sequential(self, offset: Offset) -> bool:
-        """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. The
-        following batches are then read too. Reads for fair lanes, dead letters and retries are scattered, and decoding
-        a MiB for each would keep the node busy."""
+        """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. If so,
+        the following batches are read ahead. Reads for fair delivery, dead letters and retries are scattered, and
+        decoding a MiB for each would keep the node busy."""
         at = bisect_right(self._bases, offset) - 1
         return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
     async def attempt(self, offset: Offset) -> DecodedBatch | RaftmqError:
-        """Read like ``at``, but return an error that affects only this record instead of raising it.
+        """Return the batch that contains `offset`. An error that affects only this record is returned instead of
+        raised.
 
         NotLeader and NotReady are still raised, because then no other record can be read either.
         """
@@ -302,7 +303,8 @@ def enqueue_op(
     priority_max: int = PRIORITY_MAX,
     delay_at: Callable[[int], int] = lambda _: 0,
 ) -> Enqueue:
-    """Return the op that enqueues the records of `batches` from `first` on, at most ENQUEUE_MAX of them.
+    """Return the operation that adds the records of `batches` from offset `first` on to a queue group's delivery state,
+    at most ENQUEUE_MAX of them.
 
     `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
     milliseconds for the batch at an offset.
@@ -347,7 +349,8 @@ def enqueue_op(
 def delivery_options(
     offset: Offset, record: types_pb2.Record, priority_max: int = PRIORITY_MAX, due_ms: int = 0
 ) -> DeliveryOptions:
-    """Return the priority and times of a record. It is due at `due_ms` unless it has its own delivery time.
+    """Return a record's priority, delivery time and expiry time. The delivery time is `due_ms` unless the record
+    specifies one.
 
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.

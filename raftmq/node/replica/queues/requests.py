@@ -117,7 +117,8 @@ class SettleRequest:
     """For RELEASE, whether the messages never reached a worker."""
 
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
-        """Return one Settle op for each of `leases`, which group this request's tokens."""
+        """Return one Settle operation per lease. `leases` maps each lease to the positions of its delivery tokens in
+        this request."""
         keys = self.processed_keys
         return [
             Settle(

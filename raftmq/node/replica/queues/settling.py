@@ -89,7 +89,8 @@ async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[
 
 
 def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> list[Status]:
-    """Return the status of each of `count` tokens. `answers` has one result for each of `leases`."""
+    """Return the status of each of the `count` delivery tokens in a settle request, in request order. `answers` has one
+    result for each lease in `leases`."""
     statuses = [Status.LEASE_EXPIRED] * count
     for answer, positions in zip(answers, leases.values(), strict=True):
         if isinstance(answer, Settled):
@@ -99,8 +100,9 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
 
 
 def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
-    """Change `statuses` so that a retry gets the result of the original request: that the work was already done for
-    another message, or that the message had its last attempt."""
+    """Replace DUPLICATE in `statuses` with the status that the original settle request got, so that a retry gets the
+    same answer. That is ALREADY_PROCESSED if another message had the same idempotency key, or PARKED or DROPPED if the
+    message had used its last delivery attempt."""
     may_end = request.kind is SettleKind.RETRY or (
         request.kind is SettleKind.RELEASE and state.settings.deliveries_max and not request.undelivered
     )

@@ -51,7 +51,8 @@ class WorkerLine:
 
     def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:
         """Hand over to the first waiting worker with the highest priority, if it outranks the active worker. The
-        handover waits until the active worker has no lease and no grant is in flight. Call this after ``update``."""
+        handover waits until the active worker has no lease and no lease request is in flight. Call this after
+        ``update``."""
         active = self.active
         self._priority = next((call.priority for call in waiting if call.worker == active), self._priority)
         rival = max(waiting, key=lambda call: call.priority, default=None)

@@ -31,8 +31,8 @@ RETRY_MS = 50
 
 @frozen
 class LogPart:
-    """The log entries returned by one backup read. There are none if the log begins after the requested index, at
-    ``start``."""
+    """The log entries returned by one backup read. ``start`` is the first index of the log, and there are no entries if
+    the requested index is below it."""
 
     entries: SnapshotEntries
     start: LogIndex
@@ -128,7 +128,8 @@ class LogCopies:
         raise NotReady(f"the replica of group {group_id} on this node has not reached entry {at_least} yet")
 
     def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
-        """Treat a second failed read as damage, unless the entries were trimmed or replaced by a snapshot meanwhile."""
+        """Handle a failed backup read. If it was the last attempt, report the replica as damaged and raise `loss`,
+        unless the entries were deleted or replaced by a snapshot meanwhile."""
         is_there = self._replicas.group(replica.id) is replica and replica.row.generation == replica.generation
         if is_last and is_there and first >= replica.row.raft_start:
             self._replicas.rebuilder.found(replica, loss.message)

@@ -55,8 +55,8 @@ if TYPE_CHECKING:
 
 
 class IncomingSnapshot:
-    """A snapshot that is being received and written to disk under ``generation``. It can be passed to
-    ``Replica.install`` once ``is_whole`` is true."""
+    """A snapshot that is being received and written to disk as a new copy of the replica's data, with the id
+    ``generation``. It can be passed to ``Replica.install`` once ``is_whole`` is true."""
 
     def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
         """Prepare to receive a snapshot.
@@ -209,8 +209,9 @@ class IncomingSnapshot:
         self.is_whole = True
 
     def _begins_right(self) -> bool:
-        """Return whether the snapshot has all records from its state's log start offset on. The state may come from a
-        replica that is behind the one that sent the compacted segment."""
+        """Return whether the snapshot contains every record from the log start offset in its state machine onward. This
+        needs checking because the state may come from a replica that is behind the one that sent the compacted
+        segment."""
         machine, segment = self.machine, self.segment
         if segment is None:
             return machine.log_start_offset >= self._anchor.offset
@@ -246,8 +247,8 @@ class SnapshotInstaller:
         self._fetching: set[GroupId] = set()
 
     def order(self, replica: Replica) -> None:
-        """Start a fetch at the request of the replica's leader. If the disk is full, the leader repeats the request
-        later."""
+        """Start fetching a snapshot because the replica's leader has requested it. Nothing is fetched if the disk is
+        full; the leader repeats its request later."""
         leader = replica.node.leader
         if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
             return
@@ -294,7 +295,7 @@ class SnapshotInstaller:
         return True
 
     def ended(self, group_id: GroupId) -> None:
-        """Record that a fetch has ended."""
+        """Record that the snapshot transfer for a Raft group has ended, so that another one may start."""
         self._fetching.discard(group_id)
 
     def _has_room(self, group_id: GroupId) -> bool:

@@ -35,7 +35,8 @@ _LENGTHS = struct.Struct(">BII")
 
 @frozen
 class OutgoingSnapshot:
-    """A snapshot of one replica that is being sent to another node. Its entries are read from ``generation``."""
+    """A snapshot of one replica that is being sent to another node. ``generation`` identifies the stored copy of the
+    replica's data from which its log entries are read."""
 
     generation: Generation
     head: SnapshotHead
@@ -47,7 +48,8 @@ class OutgoingSnapshot:
         return bool(self.head.base) and self.head.first_index == self.head.raft_start
 
     def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
-        """Yield the snapshot's parts that follow the entries: the state rows and the digest."""
+        """Yield the snapshot's parts that follow the log entries: the state machine's keys and values, and then their
+        checksum."""
         part: list[StateRow] = []
         size = 0
         for row in self.rows:
