@@ -504,8 +504,9 @@ class Transport(Protocol):
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None: ...
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """Return whether the send queue to `node` will still have space for log entries after another `more` bytes are
-        queued. This is always true for a peer that is not connected."""
+        """Return whether the send queue to `node` can take more log entries after another `more` bytes are queued, and
+        still stay well below its limit. This is always true for a peer that is not connected.
+        """
 
 
 Forward = Callable[[NodeId, str, bytes, int], Awaitable[bytes]]

@@ -457,8 +457,10 @@ class LogMaintenance:
         return TrimCommand(start, index) if start > log_start else None
 
     def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
-        """Return the first entry that must be kept in a log that holds only commands, and the bytes freed by removing
-        the entries before it. Up to `held_bytes_max` bytes are kept for replicas that are behind."""
+        """Return the first entry that the leader must keep in a log that holds no records, and the bytes freed by
+        removing the entries before it. `replica` must be the leader. Up to `held_bytes_max` bytes are kept for replicas
+        that are behind.
+        """
         return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 
     def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:

@@ -247,8 +247,9 @@ class Watermark:
         return DiskLevel.LOW if free < self._mark(floor, DiskLevel.LOW) else DiskLevel.AMPLE
 
     def _mark(self, mark: int, level: DiskLevel) -> int:
-        """Return the free-space threshold for the disk level `level`: `mark` bytes to enter it, and 20 % more to leave
-        it."""
+        """Return the threshold for the disk level `level`, in free bytes or free inodes: `mark` to enter the level, and
+        20 % more to leave it.
+        """
         return mark + mark // 5 if self.level >= level else mark
 
 

@@ -191,8 +191,10 @@ def _make(path: Path) -> None:
 
 
 def _place(path: Path) -> Path:
-    """Return the directory in which a node with data directory `path` stores its files. This is `path` itself, or a
-    subdirectory if `path` is writable but belongs to another user."""
+    """Return the directory in which a node with data directory `path` stores its files. This is normally `path` itself.
+    It is a subdirectory if that already holds the node's data, or if `path` is empty and writable but belongs to
+    another user.
+    """
     if any(os.path.lexists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
         return path
     inner = path / INNER

@@ -69,8 +69,9 @@ class Sweeper:
 
     def urgent_below(self, state: QueueGroup) -> int:
         """Return the offset below which records must be added to the queue group's delivery state (enqueued) before any
-        message is leased, or 0 if there is no need. This is needed if one of them has a priority or the group may be
-        over its backlog limit."""
+        message is leased. This is needed if one of them has a priority or the group may be over its backlog limit.
+        Return 0 if there is no need, or if the delivery state is full.
+        """
         leader = self._leader
         is_over = self._limits_values or self._kept(state) is not None
         below = leader.next_offset if is_over else min(leader.machine.prioritized_below, leader.next_offset)
