@@ -629,7 +629,9 @@ class NodeCore(ReplicaEvents):
         return SettingsContext(partitions, image.cluster_version, self.controller.cluster_id)
 
     def _queue_groups(self, group: GroupId) -> TopicGroups | None:
-        """Return the queue groups that a partition should have; None while this node's metadata may be outdated."""
+        """Return the queue groups that the partition of Raft group `group` should have, or None if the partition is
+        unknown or this node's metadata may be outdated.
+        """
         image = self.controller.image
         found = image.partition(group)
         if found is None or not self.controller.is_current():
@@ -649,8 +651,9 @@ class NodeCore(ReplicaEvents):
         return [node for node in self._peers.dialled if not self._links.is_connected(node)]
 
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
-        """Respond to a peer's ``Identify`` call with this node's cluster, and whether the cluster knows the sender's
-        disk."""
+        """Respond to a peer's ``Identify`` call with the identity of this node's cluster, and say whether the sender's
+        disk is registered in that cluster.
+        """
         sender = getattr(request, "from")  # a keyword in Python
         known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))
         if request.HasField("at") and request.seed_digest == self._formation.seed_digest:

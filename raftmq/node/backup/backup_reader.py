@@ -204,8 +204,9 @@ class PartitionParts:
             self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
 
     def entries(self) -> Iterator[list[WriteOp]]:
-        """Yield the write operations for the compacted segment and the log, part by part. After the last part the whole
-        partition has been checked."""
+        """Yield the storage writes that restore this partition's compacted segment and log, one part of the backup file
+        at a time. After the last part, the whole partition has been checked.
+        """
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: its log contains data that is not an entry")
@@ -274,7 +275,7 @@ def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
 
 @contextmanager
 def _naming(name: str) -> Iterator[None]:
-    """Convert CorruptEntry to DamagedBackup, with `name` in the text."""
+    """Convert CorruptEntry to DamagedBackup, and prefix the error message with `name`."""
     try:
         yield
     except CorruptEntry as error:
@@ -335,8 +336,9 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
 
 
 def _end(directory: Path, held: PartitionContents) -> Offset:
-    """Return the partition's next offset, reading only the entries after its state snapshot or the snapshot's first
-    row."""
+    """Return the next offset of a partition in the backup. Only the entries after its state snapshot are read or, if
+    there are none, the start of the snapshot.
+    """
     if held.tail is not None:
         return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):

@@ -122,8 +122,12 @@ class Tail:
                         self._note_row(result)
 
     def assume_dependencies(self) -> None:
-        """Record the committed offsets and dead-letter copies that the state snapshot itself depends on (rules 2 and
-        3), because it was read later than the states of later stages."""
+        """Record the committed offsets and dead-letter copies that this log's state snapshot depends on, so that the
+        backup includes the matching records of other logs.
+
+        This is needed when the snapshot was read after those of later stages. See rules 2 and 3 in the module
+        docstring.
+        """
         if isinstance(self.machine, GroupsMachine):
             for name, producer_id in self.machine.producers:
                 if (group := self.machine.groups.get(name)) is not None:
@@ -209,13 +213,17 @@ class ConsistentCut:
         return bool(self._frontier)
 
     def needs_round(self) -> bool:
-        """Return whether the logs must be read again, because a newly added state snapshot shows transaction steps that
-        no round of reading has considered."""
+        """Return whether the logs must be read again, because a newly added state snapshot shows transaction activity
+        that the search for a consistent end point has not considered yet.
+        """
         return any(tail.steps and tail.steps[0].index <= tail.cut for tail in self.tails.values())
 
     def advance(self, *, has_all_coordinators: bool) -> bool:
-        """Move each log's end point forward as far as consistency requires, after a round that has read the tails of
-        all logs, stage by stage. Returns whether the cut is final."""
+        """Move the end point of each log in the backup forward as far as consistency requires, and return whether these
+        end points are final.
+
+        Call this after each round that has read the new entries of all logs, stage by stage.
+        """
         before, tails = dict(self._frontier), list(self.tails.values())
         self._number_writes(tails)
         known = {producer_id for tail in tails for producer_id in tail.producers}
@@ -236,8 +244,12 @@ class ConsistentCut:
 
     @staticmethod
     def _number_writes(tails: Sequence[Tail]) -> None:
-        """Give each write without a numbered marker the position of its transaction: the first one, not before the
-        lower bound, that has enlisted the participant."""
+        """Match each transactional write whose commit or abort marker has no number to the transaction that it belongs
+        to.
+
+        That is the producer's first transaction that enlisted the written participant and is not before the write's
+        lowest possible position.
+        """
         enlisted = {producer_id: found for tail in tails for producer_id, found in tail.enlisted.items()}
         starts = {producer_id: sorted(found) for producer_id, found in enlisted.items()}
         for tail in tails:
@@ -250,7 +262,9 @@ class ConsistentCut:
             tail.writes.clear()
 
     def _take_in(self, tail: Tail) -> None:
-        """Record what other logs must include because of the entries of `tail` that are now in the backup."""
+        """Record which transaction steps, offsets and dead-letter copies the other logs must include, given the entries
+        of this log (`tail`) that are now in the backup.
+        """
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
             self._frontier[one.producer_id] = max(one.step, self._frontier.get(one.producer_id, one.step))
@@ -264,14 +278,16 @@ class ConsistentCut:
                     other.cut = max(other.cut, other.last_plain_batch)
 
     def _last_earlier_step(self, tail: Tail) -> LogIndex:
-        """Return the index up to which this log must be included to contain all earlier steps of each producer (rule
-        1)."""
+        """Return the index up to which the backup must include this log, so that no producer has a transaction step in
+        the backup without its earlier steps (rule 1 in the module docstring).
+        """
         earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
         return next((one.index for one in earlier), tail.cut)
 
     def _last_required_offset(self, tail: Tail) -> LogIndex:
-        """Return the index up to which this log must be included to contain the records below committed consumer
-        offsets (rule 2). A client can commit any offset, so some may never be reached."""
+        """Return the index up to which the backup must include this log to contain the records below committed consumer
+        offsets (rule 2 in the module docstring). A client can commit any offset, so some may never be reached.
+        """
         required = self._required.get(tail.key, set())
         reached = {offset for offset in required if tail.stable and offset <= tail.stable[-1][0]}
         required -= reached
@@ -279,9 +295,12 @@ class ConsistentCut:
 
     @staticmethod
     def _follow_offsets(tails: Sequence[Tail]) -> None:
-        """Include all entries read from partitions that no consistency rule concerns, if the end point of a group
-        coordinator's log has moved. It may have passed plain offset commits, and the results of those consumers should
-        not be older."""
+        """Extend the backup of unconstrained partitions to all records read so far, if the backup of a group
+        coordinator's log was extended.
+
+        The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
+        should not be older than their offsets. A partition is unconstrained if no consistency rule concerns it.
+        """
         if any(isinstance(tail.machine, GroupsMachine) and tail.cut > tail.start for tail in tails):
             for tail in tails:
                 if not tail.steps and not tail.routed:

@@ -183,8 +183,9 @@ class BackupJob:
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
-        """Read the partitions in `stages`, and find a consistent end point (cut) for all logs in `wanted`. Returns
-        whether the cut has moved."""
+        """Back up the partitions in `stages`, and find a transactionally consistent end point for all logs in `wanted`.
+        Returns whether any end point has moved.
+        """
         for stage in stages:
             await self._take_states(stage)
         has_moved = await self._find_cut(wanted)
@@ -228,8 +229,11 @@ class BackupJob:
         file.append([part])
 
     def _settle(self, wanted: Iterable[_PartitionTask]) -> tuple[MissingPartition, ...]:
-        """Compare the partitions with the newest metadata, which a restored cluster starts from: discard partitions
-        that were deleted during the backup. Returns those that exist and could not be read."""
+        """Discard the backup files of partitions that were deleted during the backup or could not be read, and return
+        the unreadable partitions that still exist.
+
+        The comparison uses the newest metadata, because a restored cluster starts from it.
+        """
         image, missing = self._metadata.image, list[MissingPartition]()
         for one in wanted:
             group = one.partition.group
@@ -342,7 +346,9 @@ class BackupJob:
         return True
 
     async def _copy(self, one: _PartitionTask) -> bool:
-        """Copy the log. Returns False if its oldest entries were removed since the state was read."""
+        """Copy a partition's log into its backup file. Returns False if the oldest entries were removed from the log
+        after the partition's state snapshot was read.
+        """
         head, file = one.head, one.file
         assert head is not None
         assert file is not None
@@ -357,7 +363,9 @@ class BackupJob:
         return True
 
     def _finish(self, one: _PartitionTask, log: IncomingSnapshot) -> None:
-        """Finish the file of a fully copied partition. Raises DataLoss if its log does not end at its state."""
+        """Finish the backup file of a fully copied partition. Raises DataLoss if the copied log does not end at the
+        same entry as the partition's state snapshot.
+        """
         head, file = one.head, one.file
         assert head is not None
         assert file is not None
@@ -370,8 +378,9 @@ class BackupJob:
 
     @property
     def _uses_transactions(self) -> bool:
-        """Whether the backup must search for a transactionally consistent cut. A backup of a stopped node's disk does
-        not, because no entries follow its state snapshots."""
+        """Whether the backup must search for log end points that keep every transaction whole. A backup of a stopped
+        node's disk need not, because no entries follow its state snapshots.
+        """
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
     async def _find_cut(self, wanted: Sequence[_PartitionTask]) -> bool:
@@ -409,8 +418,9 @@ class BackupJob:
         return one.tail
 
     async def _take_tails(self, stage: Sequence[_PartitionTask]) -> None:
-        """Read these logs to their present ends. If that fails, as it does if a log was truncated beyond what has been
-        read, start over with a new state."""
+        """Read the new entries of these partitions, up to the current end of each log. If that fails for a partition,
+        for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
+        """
         await _each(stage, self._find_end, ENDS_AT_ONCE)
         copied = await _each(stage, self._copy_tail)
         failed = [one for one, is_copied in zip(stage, copied, strict=True) if not is_copied]
@@ -423,7 +433,9 @@ class BackupJob:
                 self._tail(one).assume_dependencies()
 
     async def _copy_tail(self, one: _PartitionTask) -> bool:
-        """Copy and replay the entries up to `one.end`. Returns False if they cannot be read."""
+        """Copy and replay the log entries that follow a partition's state snapshot, up to the index `one.end`. Returns
+        False if they cannot be read.
+        """
         if not one.is_readable:
             return one.is_gone
         group, tail = one.partition.group, self._tail(one)
@@ -474,9 +486,12 @@ class BackupJob:
 
 
 def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
-    """Sort all partitions into stages, in the order in which the backup reads their states: the consumer groups'
-    offsets before the records that the offsets refer to, and a topic before those that get the dead letters of its
-    queue groups. Coordinators of transactions come last, so that they know every producer that the others show."""
+    """Group all partitions into stages, in the order in which the backup reads their state snapshots.
+
+    Consumer group offsets come before the records that they refer to, and a topic comes before the topics that receive
+    its dead letters. Transaction coordinators come last, so that they know every producer that appears in other
+    partitions.
+    """
     hops = _hops_of_dead_letters(image)
     stage = {
         name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 + hops[name] for name, topic in image.topics.items()
@@ -523,9 +538,13 @@ def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
 def _with_added(
     image: MetadataImage, taken: Sequence[_PartitionTask], *, with_new_topics: bool
 ) -> list[list[_PartitionTask]]:
-    """Return what must be read next: the partitions that were added during the backup, and everything in later stages,
-    except for transaction coordinators, which the cut keeps up to date. Topics that were created during the backup stay
-    out, unless `with_new_topics` is set. The result is empty if there are no new partitions."""
+    """Return the stages of partitions to read next because partitions were added during the backup, or an empty list if
+    none were added.
+
+    The result has the new partitions and everything in later stages, except for transaction coordinators, which the
+    search for a consistent cut keeps up to date. Topics that were created during the backup are left out, unless
+    `with_new_topics` is set.
+    """
     known = {one.partition.group: one for one in taken}
     topics = {one.topic.topic_id for one in taken}
     stages: list[list[_PartitionTask]] = []
@@ -553,8 +572,9 @@ def _entries(wanted: Iterable[_PartitionTask]) -> list[FileEntry]:
 
 
 def _decoded(data: bytes) -> SnapshotPart:
-    """Decode a part. Malformed data raises DataLoss: the transport detects damage in transit, so the node sent it that
-    way."""
+    """Decode one snapshot chunk received from a node. Malformed data raises DataLoss, because the transport detects
+    damage in transit, so the node must have sent it that way.
+    """
     try:
         return decode_part(peer_pb2.SnapshotPart.FromString(data))
     except (MalformedFrame, ValueError) as error:
@@ -562,7 +582,9 @@ def _decoded(data: bytes) -> SnapshotPart:
 
 
 def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
-    """Add `part` to the partition's log. Raises DataLoss if its entries do not follow from the previous ones."""
+    """Add a chunk of entries to the copy of a partition's log. Raises DataLoss if the entries do not continue that
+    log.
+    """
     try:
         log.take(part)
     except CorruptEntry as error:

@@ -88,7 +88,7 @@ class DiskSource:
             yield encode_part(SnapshotEntries(tuple(entries))).SerializeToString()
 
     async def learn(self, node_ids: Sequence[int]) -> None:
-        """Do nothing, because there is only one disk to read from."""
+        """Do nothing. A stopped node's disk is the only source, so there are no other nodes to look up."""
 
     def _row(self, group_id: int) -> ReplicaRow:
         row = self._rows.get(GroupId(group_id))

@@ -39,7 +39,9 @@ class LogAppender:
         self._term = Term(end.term + 1)
 
     def add(self, kind: EntryKind, version: int, body: bytes, payload: bytes = b"", count: int = 0) -> LogEntry:
-        """Append an entry with its offset and chain hash filled in. `payload` holds `count` records."""
+        """Append an entry, filling in its offset and the running checksum of the log. `payload` holds `count`
+        records.
+        """
         end = self.end
         self.end = seal(
             previous_chain=end.chain,
@@ -65,8 +67,10 @@ def adapt(
     outcomes: Outcomes = _ABORT_ALL,
     key: TopicPartition | None = None,
 ) -> None:
-    """Append the entries that adapt the restored log of partition `key` to the new cluster. `machine` is its state, and
-    is not modified. See ``regrouped`` for `ends`."""
+    """Append the entries that adapt the restored log of partition `key` to the new cluster, for example by ending open
+    transactions. `machine` is the partition's state, and is not modified. `ends` has the end offset of each restored
+    partition.
+    """
     match machine:
         case GroupsMachine():
             for command in regrouped(machine, ends, outcomes):
@@ -86,8 +90,11 @@ def adapt(
 
 
 def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:
-    """Abort the open transactions, and forget the ids that disagree with their participants, so that their next users
-    get new producer ids. An id in its last epoch cannot be aborted without a new producer id, and is forgotten too.
+    """Yield the commands that reset a restored transaction coordinator: abort open transactions, and forget each
+    transactional id whose state disagrees with its participants.
+
+    The next user of a forgotten id gets a new producer id. An id in its last epoch cannot be aborted without a new
+    producer id, and is forgotten too.
 
     Producers that keep their epoch from one transaction to the next are fenced. One that outlives the restore could
     otherwise commit the rest of a transaction that it began in the old cluster, after the backup."""

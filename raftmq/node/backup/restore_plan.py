@@ -145,8 +145,9 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
 
 
 def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
-    """Record the start and the immediate end of a cluster operation. The start alone has the wanted effect on the
-    metadata."""
+    """Add the metadata events of a cluster operation, such as adding or removing a node, that starts and ends at once.
+    The start event alone makes the required change to the metadata.
+    """
     number = story.image.next_operation_id
     story.add(
         events.OperationStarted(number, kind, disk.node, disk, GroupId(0), NodeId(0), *peer, 0, wall_ms),

@@ -194,7 +194,9 @@ def fill(
 
 
 def _write_empty(writer: _Writer, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
-    """Write the replicas of the partitions that the backup lacks, as those of a new topic. Returns their number."""
+    """Write an empty replica, as for a new topic, for each of this node's partitions that is missing from the backup.
+    Returns the number of replicas written.
+    """
     written = 0
     for missing in backup.missing:
         group, kind = GroupId(missing.group), backup.metadata.image.topics[missing.topic].kind
@@ -223,8 +225,9 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
 
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
-    """Return the stored metadata of a replica whose log is fully committed. `configured` is the entry that names
-    `members`."""
+    """Return the stored Raft state of a restored replica, with its whole log marked as committed. `configured` is the
+    log entry that sets the group's membership to `members`.
+    """
     return replace(
         row,
         hard_state=HardState(log.end.term),

@@ -30,15 +30,20 @@ Participant = TopicPartition | str
 
 
 class Position(NamedTuple):
-    """The position of a producer between two transactions. An end either raises the epoch or, for Kafka's older
-    clients, keeps the epoch and raises the number (see ``transactions.transaction.End``)."""
+    """A point between two transactions of a producer, identified by the producer epoch and a counter.
+
+    A commit or abort either raises the epoch or, for Kafka's older clients, keeps the epoch and raises the counter
+    `number` (see ``transactions.transaction.End``).
+    """
 
     epoch: int
     number: int
 
 
 class Phase(IntEnum):
-    """The progress of a producer at one position, in the order in which the phases happen."""
+    """The phases that a producer passes through, in order, from the commit or abort of one transaction to the writes of
+    the next.
+    """
 
     DECIDED = 0
     """The coordinator has logged the end that leads to this position."""
@@ -60,13 +65,18 @@ class Step(NamedTuple):
 
 
 def partition_step(state: ProducerState) -> Step:
-    """Return a producer's latest step in a partition. A participant sees only the ends of transactions that it took
-    part in, so the number of a WROTE step is a lower bound."""
+    """Return how far a transactional producer has progressed, as seen by one partition.
+
+    A partition sees only the commits and aborts of transactions that it took part in, so the number of a WROTE step is
+    a lower bound.
+    """
     return Step(Position(state.epoch, state.last_end), Phase.MARKED if state.transaction is None else Phase.WROTE)
 
 
 def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> Step:
-    """Return a producer's latest step in a consumer group, with the same lower bound as `partition_step`."""
+    """Return how far a transactional producer has progressed, as seen by one consumer group. As in `partition_step`,
+    the number of a WROTE step is a lower bound.
+    """
     state, group = machine.producers[name, producer_id], machine.groups.get(name)
     is_open = group is not None and bool(group.pending.of(producer_id))
     return Step(Position(state.epoch, state.last_end), Phase.WROTE if is_open else Phase.MARKED)
@@ -85,7 +95,9 @@ def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tupl
 
 
 def coordinator_steps(row: Transaction) -> dict[ProducerId, Step]:
-    """Return the latest step of a transactional id's producer, and of the previous one if its epochs just ran out."""
+    """Return how far the producer of a transactional id has progressed, as seen by the coordinator. The previous
+    producer id is included if it was just replaced because it ran out of epochs.
+    """
     end, phase = row.ended, Phase.DECIDED if row.state.is_ending else Phase.SETTLED
     steps = {} if end is None else {end.producer_id: Step(Position(end.epoch_after, end.number), phase)}
     number = end.number if end is not None and end.is_of(row.producer_id, row.epoch) else 0

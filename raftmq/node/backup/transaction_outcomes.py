@@ -134,8 +134,11 @@ class _Resolver:
     # -- collecting --------------------------------------------------------------------------------------------------
 
     def _read_decisions(self, held: PartitionContents) -> None:
-        """Collect the decisions from a coordinator's log. The log may have been truncated, so it cannot be replayed.
-        Instead, the first end after an enlistment counts as the decision."""
+        """Collect the commit and abort decisions from a transaction coordinator's log.
+
+        The log may have been truncated, so it cannot be replayed. Instead, the first commit or abort after a
+        participant was added counts as the decision.
+        """
         opened: dict[str, tuple[int, int, set[Participant]]] = {}
         for name, change, wall_ms in self._changes(held):
             if isinstance(change, commands.Enlist):
@@ -248,9 +251,12 @@ class _Resolver:
             self._unverified.add(name)
 
     def _lacks(self, where: Participant, decision: _Decision) -> bool:
-        """Return whether a participant that has no trace of a transaction was backed up before the transaction reached
-        it. This is false if it was deleted, is reported as missing, or has lived long enough since to forget the
-        producer."""
+        """Return whether a partition or consumer group has no trace of a transaction because it was backed up before
+        the transaction reached it.
+
+        This is false if the participant was deleted, is reported as missing, or has run long enough since the
+        transaction to forget the producer.
+        """
         last_entry_ms = self._last_entry_ms.get(self._log_of(where))
         return last_entry_ms is not None and last_entry_ms < decision.wall_ms + EXPIRY_MS // 2
 

@@ -283,7 +283,9 @@ class _Page:
         return cls(size, ProducerId(request.producer_id), request.after.partition, request.after.producer_id)
 
     def of_partition(self, partition: int, machine: PartitionMachine) -> list[tuple[ProducerId, ProducerState]]:
-        """Return a partition's matching producers in id order, up to one more than the page size."""
+        """Return the producers of one partition that belong on this page, in id order. One more than the page size may
+        be returned, to show that another page follows.
+        """
         behind = self.producer if partition == self.partition else 0
         known = machine.producers
         if not self.only:

@@ -139,7 +139,7 @@ def restraints(
 
 
 def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
-    """Return one throttle for each topic and group that causes back-pressure."""
+    """Return one throttle report for each topic and group whose backlog limit has recently blocked producers."""
     found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
         partition_of = image.groups.get(group)
@@ -231,7 +231,9 @@ class ClusterService:
         )
 
     def _own_view(self) -> cluster_pb2.NodeView:
-        """Return the part of the DescribeCluster response that only this node knows."""
+        """Return the part of the DescribeCluster response that only this node knows, such as its version, health and
+        connections to peers.
+        """
         nodes, health, security, controller = self._nodes, self._health, self._security, self._view.controller
         acl_dry_run = security.acl_dry_run
         gone, expires_s = removed_nodes(controller.image), security.tls.expires_s()
@@ -287,7 +289,7 @@ class ClusterService:
         return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
 
     def _loads(self) -> tuple[Counter[NodeId], Counter[NodeId]]:
-        """Return the number of partitions led and of replicas held, by node."""
+        """Count, for each node, the partitions that it leads and the replicas that it stores."""
         led: Counter[NodeId] = Counter()
         held: Counter[NodeId] = Counter()
         for topic in self._view.controller.image.topics.values():

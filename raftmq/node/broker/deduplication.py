@@ -45,7 +45,9 @@ class ProduceOnce:
         return self._producing.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
-        """Append as the leader, or choose the partitions if ``target`` left them open."""
+        """Append records to the requested partition as its leader. If the request names no partition, choose the
+        partitions so that a retry is still recognized as a duplicate, and send the records there.
+        """
         if request.HasField("partition"):
             return await self._producing.produce(request, context)
         topic, dispatcher = self._view.topic(request.topic), self._dispatcher

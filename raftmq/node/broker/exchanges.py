@@ -148,7 +148,8 @@ class PublishMethod:
     async def route(
         self, request: exchanges_pb2.PublishRequest | exchanges_pb2.TraceRouteRequest, context: CallContext
     ) -> tuple[Route, Sequence[str], int]:
-        """Return the route of `request`, its transient queues, and the metadata version that it is based on.
+        """Match `request` against an exchange's bindings. Return the route to topics, the matching transient (in-memory
+        AMQP) queues, and the metadata version that was used.
 
         Raises UnknownExchange, NotReady, or PreconditionFailed if the route reaches a subscription that only SNS
         publishers may use.

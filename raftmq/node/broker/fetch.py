@@ -83,7 +83,9 @@ class FetchMethod:
         )
 
     async def fetch(self, request: broker_pb2.FetchRequest, context: CallContext) -> broker_pb2.FetchResponse:
-        """Read as the leader or as a follower. The request has already passed `target`."""
+        """Read records from a partition, as its leader or as a follower. The request has already been validated and
+        routed.
+        """
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
         (max_bytes, min_bytes), wait_ms = limits(request), max_wait_ms(request)
@@ -157,7 +159,8 @@ def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term
 
 
 async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int) -> None:
-    """Add the records from `offset` on: at least one, and then up to `max_bytes` or the first corrupt batch.
+    """Decode `batches` and add their records from `offset` on to the fetch response. At least one record is added, and
+    then more until `max_bytes` or the first corrupt batch is reached.
 
     Compressed payloads are not validated before this point. If the first batch is corrupt, raise DataLoss with the
     offset that follows it.
@@ -201,7 +204,7 @@ def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> 
 
 
 def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
-    """Validate and return (max_bytes, min_bytes)."""
+    """Validate the size limits of a fetch request, and return (max_bytes, min_bytes) with defaults applied."""
     max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
     min_bytes = request.min_bytes or 1
     if max_bytes > MAX_BYTES_MAX:
@@ -287,7 +290,9 @@ def _mean_bytes(answer: broker_pb2.FetchResponse) -> int:
 
 
 def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
-    """Build the first fetch of a subscription, which must be present. Fetch validates the rest."""
+    """Build the first fetch request of a Subscribe stream. Raises InvalidArgument if the stream's first message has no
+    subscription. The other fields are validated when the fetch runs.
+    """
     if not request.HasField("subscription"):
         raise InvalidArgument("the first message of a stream must have a subscription", field="subscription")
     wanted = request.subscription

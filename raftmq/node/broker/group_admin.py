@@ -65,7 +65,9 @@ def classic_owners(group: ConsumerGroup, image: MetadataImage) -> dict[TopicPart
 
 
 def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
-    """Return whether the group has members but none reads `topic`. If so, its offsets there do not count as lag."""
+    """Return whether a consumer group has members but none of them reads `topic`. If so, the group's committed offsets
+    in that topic do not count as lag.
+    """
     return group.size > 0 and not group.reads(topic.topic_id, topic.name)
 
 
@@ -79,7 +81,8 @@ async def _offsets(
     topics: Mapping[int, TopicRecord],
     context: CallContext,
 ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
-    """Return each partition's bounds and the append time of the record at its position.
+    """Return each partition's start and end offsets, and the append time of the record at the offset given in
+    `positions`.
 
     Partitions whose leaders do not respond are omitted.
     """

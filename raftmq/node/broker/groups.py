@@ -129,7 +129,8 @@ def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> Mem
 
 
 def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> None:
-    """Raise NotReady if the member owns partitions of a topic that is not in `ids`.
+    """Raise NotReady if a heartbeat reports partitions of a topic that this node does not know yet. `ids` maps the
+    known topic names to their ids.
 
     Call this while the metadata may be stale, so that such partitions are not mistaken for released ones.
     """

@@ -79,7 +79,7 @@ NOBODY = NodeId(0), Term(0)
 
 
 class MetadataView:
-    """The cluster's metadata as this node knows it. It may be behind; see ``Controller``."""
+    """This node's copy of the cluster metadata, which may lag behind that of the controller leader."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class MetadataView:
         return topic
 
     def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
-        """Return a topic like ``topic``, but also accept internal topics."""
+        """Return the topic `name`, which may be a user topic or an internal one."""
         if not name:
             raise InvalidArgument("a topic name is required", field=field)
         topic = self.controller.image.topics.get(name)
@@ -182,7 +182,8 @@ class MetadataView:
         return known[1]
 
     def expect_writable(self, topic: TopicRecord) -> None:
-        """Raise TopicReadOnly if `topic` is mirrored, or NotReady if its promotion has begun.
+        """Reject a write to a topic that mirrors another cluster. Raises TopicReadOnly, or NotReady if the topic is
+        being promoted to a writable one.
 
         A topic is mirrored from its creation on, so stale metadata never admits a write. It could reject one just after
         a promotion, which is why the error is retriable once a local replica is fenced.
@@ -244,7 +245,9 @@ class MetadataView:
     # -- conversion to API messages --------------------------------------------------------------------------------
 
     def header(self, group: GroupId | None = None, epoch: Term | None = None) -> types_pb2.ResponseHeader:
-        """Return the response header for `group`, if any. `epoch` overrides the known leader epoch."""
+        """Build a response header with the cluster id, this node's id and, if `group` is given, that Raft group's
+        leader. `epoch` overrides the known leader epoch.
+        """
         leader, known_epoch = (None if group is None else self.local_partitions.leader_of(group)) or NOBODY
         image = self.controller.image
         found = None if group is None else image.groups.get(group)

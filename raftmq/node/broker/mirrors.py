@@ -71,7 +71,9 @@ class MirrorService:
         return topic, group
 
     def _leader(self, group: GroupId) -> MirrorLeader:
-        """Return the mirror state of a partition whose leader is this node and is serving."""
+        """Return the object that manages mirroring for a partition that this node leads. Raises NoLeader if this node
+        was only just elected.
+        """
         replica = led(self._view.local_partitions.replicas, group)
         if replica.leadership is None or not replica.can_serve():
             raise NoLeader("this node has only just been elected: try again")
@@ -110,7 +112,8 @@ class MirrorService:
     async def report(
         self, request: mirrors_pb2.ReportSourceRequest, context: CallContext
     ) -> mirrors_pb2.ReportSourceResponse:
-        """Move queue groups to their positions in the source, and record the source's end.
+        """Apply a mirror's progress report: move the partition's queue groups to the offsets that they have reached in
+        the source cluster, and record the source partition's end offset.
 
         A seek is submitted in the same step that checks the fence. It therefore precedes everything that workers do
         after a promotion.
@@ -172,7 +175,7 @@ class MirrorService:
     async def describe(
         self, request: mirrors_pb2.DescribeMirrorRequest, context: CallContext
     ) -> mirrors_pb2.DescribeMirrorResponse:
-        """Describe the one partition of the request, as of a time after the call began."""
+        """Report the mirroring progress of one partition. The read is linearizable."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partitions[0])
         await self._view.local_partitions.barrier(partition.group, context.within(LIMIT_MS))

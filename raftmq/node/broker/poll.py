@@ -116,7 +116,8 @@ class PollMethod:
     async def _begin(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
     ) -> set[tuple[str, int]]:
-        """Commit the group's starting offsets, so that the next reader starts there too and the records are retained.
+        """Commit a consumer group's starting offsets in partitions that it begins to read, so that the next consumer
+        starts there too and the records are retained.
 
         Returns the partitions for which the coordinator rejected the offset.
         """
@@ -138,7 +139,9 @@ class PollMethod:
     async def _bounded(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> list[ReadPosition]:
-        """Clamp `starts` to the partitions' bounds, omitting partitions whose leaders do not respond immediately."""
+        """Clamp each offset in `starts` to its partition's start and end offsets, omitting partitions whose leaders do
+        not respond immediately.
+        """
         dispatcher, at_once = self._dispatcher, replace(context, wait_for_leader=False)
         requests: list[SubRequest] = []
         for partition in assigned:
@@ -208,7 +211,9 @@ class PollMethod:
         return response
 
     def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:
-        """Return the records of one partition, or none if all are at their end. Raises if every fetch failed."""
+        """Build the Poll response from the first fetch that returned records. The response is empty if no partition had
+        new records. Raises the first error if every fetch failed.
+        """
         response = groups_pb2.PollResponse(header=self._view.header())
         errors: list[RaftmqError] = []
         for part, answer in answers:
@@ -233,7 +238,8 @@ class PollMethod:
 def _certain(
     group: groups_pb2.FetchOffsetsResponse, known: Iterable[groups_pb2.OffsetToCommit]
 ) -> list[groups_pb2.TopicPartitions]:
-    """Return the assignment without partitions that have pending transactional offsets.
+    """Return a member's assigned partitions, without those whose offsets are being committed by an unfinished
+    transaction.
 
     The `known` partitions, which the member already reads, are kept because the transaction may be its own.
     """

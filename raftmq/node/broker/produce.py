@@ -107,7 +107,9 @@ class ProduceMethod:
         return Target(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
 
     def parts(self, request: broker_pb2.ProduceRequest, topic: TopicRecord, count: int) -> list[SubRequest]:
-        """Validate `request`, which has a message id, and split it as if `topic` had `count` partitions."""
+        """Validate a produce request that has a message id, and split it by partition as if `topic` had `count`
+        partitions.
+        """
         _check_shape(request, topic)
         acks_of(request)
         return self._parts(request, topic, self._positions_of(request, count), self._timeout_ms(request))
@@ -117,7 +119,7 @@ class ProduceMethod:
         return self.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
-        """Append as the leader. The request has already passed `target`."""
+        """Append the request's records as the partition leader. The request has already been validated and routed."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partition)
         append, timeout_ms = self._append_request(request, topic), context.within(self._timeout_ms(request))
@@ -129,7 +131,9 @@ class ProduceMethod:
         return self._answer(topic, partition, ack)
 
     def begin(self, request: broker_pb2.ProduceRequest, context: CallContext, settle: Respond) -> bool:
-        """Start the append without a task, if the leader can do so immediately. Return whether it was started."""
+        """Start appending a produce request without an asyncio task, if the leader can do so immediately. Return
+        whether the append was started.
+        """
         if request.HasField("transaction"):
             return False  # the partition may first have to be registered with the coordinator
         topic = self._view.topic(request.topic)
@@ -275,7 +279,8 @@ def _check_named(request: broker_pb2.ProduceRequest) -> None:
 
 
 def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainRecords | None:
-    """Return the records if they may share a log entry with other requests, and None otherwise.
+    """Return the records of a produce request if they can be batched with other requests into one log entry, and None
+    otherwise.
 
     Only plain records without special options qualify. If a depth limit of the partition or a queue group applies, each
     request must be admitted separately.

@@ -317,7 +317,8 @@ class TransactionClient:
         transaction: types_pb2.Transaction,
         timeout_ms: int,
     ) -> Ack:
-        """Append a transactional batch like ``LocalPartitions.append``.
+        """Append a transactional batch to a partition that this node leads, first adding the partition to the
+        transaction if needed.
 
         While the first batch waits for the coordinator, later ones queue behind it in order.
         """

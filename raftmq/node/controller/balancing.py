@@ -33,7 +33,9 @@ class _BalanceRun:
 
 
 class Balancer:
-    """Plans balances and paces their moves, to an average of at most `bytes_per_s` across the whole cluster."""
+    """Plans the replica moves that rebalance the cluster, and throttles them to an average of at most `bytes_per_s`
+    across the whole cluster.
+    """
 
     def __init__(self, local_partitions: LocalPartitions, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
         self._local_partitions = local_partitions
@@ -43,7 +45,7 @@ class Balancer:
         self._courses: dict[int, _BalanceRun] = {}
 
     async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measurements]:
-        """Measure the nodes, and plan a balance from the current placement."""
+        """Measure the load on each node, and plan the replica moves that rebalance the cluster."""
         measured = await self._measuring.survey(image)
         in_sync = {group: self._local_partitions.in_sync(group) for group in image.groups}
         # With thousands of partitions this would block the event loop long enough to delay heartbeats.
@@ -107,7 +109,7 @@ class Balancer:
         return "planning the next moves" if plan.moves else ""
 
     def preferences(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
-        """Return the events that change preferred leaders as planned.
+        """Return the metadata events that change the preferred leaders of partitions according to the rebalancing plan.
 
         Only partitions whose replicas are all in sync are changed, because these replicas are known to exist. A replica
         that is created after any change of the assignment does not get the group's initial configuration.

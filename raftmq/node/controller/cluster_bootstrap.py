@@ -68,13 +68,17 @@ class Formation:
         return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
 
     def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
-        """Return the ``Identify`` request of a member of this cluster, which is reachable at `host` and `port`."""
+        """Build the ``Identify`` handshake request that a member of this cluster sends to a peer. The sender is
+        reachable at `host` and `port`.
+        """
         request = question(cluster_name, me, self.seed_digest)
         request.at.CopyFrom(peer_pb2.NodeAddress(node=me.node, peer_host=host, peer_port=port))
         return request
 
     def answer(self, me: ReplicaId, **more: Any) -> peer_pb2.IdentifyResponse:
-        """Return this node's ``Identify`` response, with the additional fields in `more`."""
+        """Build this node's response to a peer's ``Identify`` handshake, which names the cluster. `more` has additional
+        response fields.
+        """
         return peer_pb2.IdentifyResponse(
             me=to_fields(me),
             cluster_id=self.cluster_id,
@@ -91,7 +95,9 @@ class Formation:
 
 
 def question(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer_pb2.IdentifyRequest:
-    """Return the ``Identify`` request that `me` sends to other nodes."""
+    """Build the ``Identify`` handshake request with which the node `me` asks other nodes which cluster they belong
+    to.
+    """
     asking: Any = {"from": to_fields(me)}  # a keyword in Python
     return peer_pb2.IdentifyRequest(cluster_name=cluster_name, seed_digest=seed_digest, **asking)
 
@@ -102,7 +108,9 @@ def empty_answer(me: ReplicaId, seed_digest: bytes) -> peer_pb2.IdentifyResponse
 
 
 def cluster_id_of(name: str, seed_digest: bytes, voters: tuple[ReplicaId, ...]) -> str:
-    """Return a cluster's id: 32 hexadecimal digits, equal only for equal name, seed and voters."""
+    """Derive a cluster's id, 32 hexadecimal digits, by hashing its name, the hash of its bootstrap configuration
+    (`seed_digest`) and its initial voters.
+    """
     digest = hashlib.blake2b(digest_size=16)
     for part in (name.encode(), seed_digest, *(f"{voter.node}/{voter.store}".encode() for voter in sorted(voters))):
         digest.update(len(part).to_bytes(4, "big") + part)
@@ -116,7 +124,8 @@ def decide(
     voters: tuple[NodeId, ...],
     answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None],
 ) -> Formation | str:
-    """Return the cluster that an empty node belongs to, or the reason why it belongs to none yet.
+    """Decide which cluster a node with an empty disk forms or joins, from the responses of its peers. Return that
+    cluster, or the reason why the node must keep waiting.
 
     `voters` are the initial voters of the seed. `answers` has the response of each other node; it is None or absent if
     the node did not respond.

@@ -369,7 +369,9 @@ class Upgrade:
         self._since = Tick(0)
 
     def follow(self, now: Tick) -> None:
-        """Advance the timer of the downgrade window. Call this regularly on every node, not only on the leader."""
+        """Track how long all nodes have supported a newer cluster version, which is raised only after a waiting period
+        that allows a downgrade. Call this regularly on every node, not only on the leader.
+        """
         self._now = now
         if self._controller.image.cluster_version >= features.CLUSTER_VERSION and not self._next:
             return

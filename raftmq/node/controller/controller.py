@@ -182,7 +182,10 @@ class Controller:
     # -- topics ----------------------------------------------------------------------------------------------------
 
     async def create_topic(self, spec: CreateTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
-        """Create a topic, and wait until each partition has a leader. Raises as ``decide``, and if `spec` is invalid.
+        """Create a topic, and wait until each partition has a leader.
+
+        An invalid `spec` raises a validation error. If the change cannot be committed, the errors of ``decide`` are
+        raised, such as NotLeader or DeadlineExceeded.
 
         With ``validate_only``, nothing is created, and the returned record is what would be created.
         """
@@ -197,8 +200,12 @@ class Controller:
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
 
     async def alter_topic(self, request: AlterTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
-        """Change a topic's settings, or give it more partitions and wait until each has a leader. Returns the changed
-        topic. Raises as ``decide``, and if `request` is invalid."""
+        """Change a topic's settings or add partitions, and return the changed topic once each new partition has a
+        leader.
+
+        An invalid `request` raises a validation error. If the change cannot be committed, the errors of ``decide`` are
+        raised, such as NotLeader or DeadlineExceeded.
+        """
         self._leading()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
@@ -213,7 +220,9 @@ class Controller:
     async def _set_topic(
         self, name: str, decide: Decide, more: int, timeout_ms: int, validate_only: bool
     ) -> TopicRecord:
-        """Create or alter a topic, and wait for its leaders. `more` is the number of partitions that `decide` adds."""
+        """Commit the metadata change that creates or alters a topic, and wait until its new partitions have leaders.
+        The function `decide` computes the change, and `more` is the number of partitions that it adds.
+        """
         loop = asyncio.get_running_loop()
         # The error that names partitions without a leader must reach the caller before its deadline.
         deadline = loop.time() + ANSWERED_BY * timeout_ms / 1000
@@ -270,12 +279,17 @@ class Controller:
             raise NotReady(f"node {', '.join(map(str, awaited))} has not registered yet: try again")
 
     def preview(self, decide: Decide) -> MetadataImage:
-        """Return the metadata as it would be after a change, without committing it. Raises the errors of ``decide``."""
+        """Return the metadata as it would be after a change, without committing it. The function `decide` computes the
+        change, and its errors propagate.
+        """
         return self._replayed(self.image, decide(self.image))[1]
 
     def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
-        """Apply the events in `decided`, preceded by any that they require and followed by the effects of policies, and
-        return all events and the resulting metadata.
+        """Apply the metadata events in `decided` to `image` without committing them, and return the full list of events
+        and the resulting metadata.
+
+        The list begins with any events that `decided` requires, and ends with the changes that policies make in
+        response.
         """
         permitted = features.allowed(image, self.members(), decided)
         after = reduce(MetadataImage.replay, permitted, image)

@@ -102,7 +102,9 @@ class ShownEpochs:
     pending: Epoch | None = None
 
     def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> ShownEpochs:
-        """Return these epochs with a pending epoch to send to peers, creating a new one if none is pending."""
+        """Return this state with a pending rollback-detection marker (epoch) to send to a peer, creating a new marker
+        if none is pending.
+        """
         if self.pending is not None:
             return self
         number = self.confirmed.number + 1 if self.confirmed is not None else 1
@@ -176,11 +178,15 @@ class DiskEpochs:
         self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
 
     def witnessed(self, disk: StoreId) -> Epoch | None:
-        """Return the newest epoch that this node has stored for the peer's `disk`."""
+        """Return the newest rollback-detection marker (epoch) that this node has stored for a peer's `disk`, or
+        None.
+        """
         return self._row.witnessed.get(disk)
 
     async def run(self) -> None:
-        """Renew the epoch every ten minutes, until cancelled. Raises HistoryLost."""
+        """Send peers a new rollback-detection marker (epoch) every ten minutes, until cancelled. Raises HistoryLost if
+        this disk turns out to be restored from an older copy.
+        """
         while True:
             await asyncio.wait({self._failed}, timeout=RENEW_S)
             if self._failed.done():
@@ -189,8 +195,10 @@ class DiskEpochs:
                 self._start(self._renew(peer))
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        """Deliver a peer's Raft frame, holding it back until that peer has stored an epoch that this process
-        created.
+        """Deliver a Raft message from a peer, but only after that peer has confirmed that this node's disk was not
+        rolled back.
+
+        The peer confirms this by storing an epoch that this process created. Until then, its messages are buffered.
         """
         if self.is_lost:
             return
@@ -218,7 +226,9 @@ class DiskEpochs:
             self._deliver(peer, frame)
 
     async def _is_witness(self, peer: PeerInfo) -> bool:
-        """Ask `peer` to store an epoch that this process created. Return False if it has not answered."""
+        """Ask `peer` to store a rollback-detection marker (epoch) that this process created. Return False if the peer
+        has not answered.
+        """
         try:
             await self._show(peer)
             if self._boot_shown_to(peer) != self._boot:
@@ -237,7 +247,9 @@ class DiskEpochs:
             _log.debug("epoch is not renewed", peer=peer.node, reason=error.reason)
 
     async def _show(self, peer: PeerInfo) -> None:
-        """Send the pending epoch, or a new one, for `peer` to store. Raises RaftmqError if `peer` does not answer."""
+        """Send this disk's pending rollback-detection marker (epoch), or a new one, for `peer` to store. Raises
+        RaftmqError if `peer` does not answer.
+        """
         shown = self._row.shown.get(peer.store, ShownEpochs()).next(self._boot, self._entropy)
         assert shown.pending is not None
         self._row.shown[peer.store] = shown
@@ -275,8 +287,8 @@ class DiskEpochs:
     # -- storing peers' epochs ---------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
-        """Store the epoch that a peer sends for its disk, or reply that the disk was rolled back. Raises
-        RaftmqError.
+        """Store the rollback-detection marker (epoch) that a peer sends for its disk, or reply that the disk was rolled
+        back. Raises RaftmqError.
         """
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
@@ -302,7 +314,7 @@ class DiskEpochs:
         await self._put(PutNode(EPOCHS_KEY, self._row.encode()))
 
     async def _put(self, row: PutNode) -> None:
-        """Write the epochs in `row` to disk, and return once they are durable."""
+        """Write the rollback-detection markers (epochs) in `row` to disk, and return once they are durable."""
         durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write(row, lambda: complete_future(durable, None))
         await durable
@@ -319,7 +331,8 @@ class DiskEpochs:
 
 
 def _knows(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
-    """Return whether the epochs that a peer reports are consistent with `held`, the one stored for it earlier.
+    """Return whether the rollback-detection markers (epochs) that a peer reports are consistent with `held`, the marker
+    that this node stored for the peer earlier.
 
     If they are not, the peer's disk was rolled back.
     """
@@ -352,7 +365,8 @@ async def regain(
     identify: Identify,
     waiting: Callable[[str], None],
 ) -> None:
-    """Prepare a rolled-back disk to rejoin, by raising its term and boot count above any that it may have forgotten.
+    """Prepare a node whose disk was restored from an older copy to rejoin the cluster, by raising its Raft term and
+    boot count above any values that it may have used and forgotten.
 
     The store is durably marked as suspect, and the caller must reopen it afterwards.
 

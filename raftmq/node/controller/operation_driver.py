@@ -136,7 +136,8 @@ class Operations:
         )
 
     async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        """Start a balance. If nothing needs to move, return a finished operation without an id instead.
+        """Start rebalancing replicas and leaders across the nodes. If nothing needs to move, return a finished
+        operation without an id instead.
 
         Raises PreconditionFailed if a balance is already in progress.
         """
@@ -406,8 +407,11 @@ def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
 
 
 def _is_lost(image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> bool:
-    """Return whether the current move targets a replaced disk or a removed node. A balance also abandons target nodes
-    that are down or drained, since other nodes can take the replica."""
+    """Return whether a partition's replica move must be abandoned because its target disk was replaced or its target
+    node was removed.
+
+    A rebalance also abandons target nodes that are down or drained, since other nodes can take the replica.
+    """
     if partition.move is None:
         return False
     known = image.nodes.get(partition.move.target.node)
@@ -418,7 +422,9 @@ def _is_lost(image: MetadataImage, operation: OperationRecord, partition: Partit
 def _settled(
     image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, has_moved: bool, wall_ms: int
 ) -> list[Event]:
-    """Return the events that end a move, and also the operation if it consists of this move alone."""
+    """Return the metadata events that complete or abandon a replica move. If the operation consists of this one move,
+    the events end the operation too.
+    """
     found = image.partition(partition.group)
     if found is None or found[1] != partition:
         return []
@@ -447,7 +453,9 @@ class Step:
 
 
 def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
-    """Return the next step to a configuration of exactly these voters, without learners."""
+    """Return the next Raft membership change that leads to a group with exactly the voters `wanted` and no learners, or
+    what to wait for first.
+    """
     if not found.is_settled:
         return Step(waits="a change of the group's membership is being committed")
     goal = frozenset(wanted)

@@ -52,8 +52,8 @@ class Capacity:
         self._until = 0.0
 
     def expect(self, decided: Sequence[Event], before: Mapping[NodeId, Load]) -> Sequence[Event]:
-        """Raise PreconditionFailed if the new partitions in `decided` would overload a node, and otherwise return
-        `decided`.
+        """Raise PreconditionFailed if the partitions that the metadata events in `decided` create would overload a
+        node. Otherwise return the events unchanged.
 
         `before` is the current load of each node.
         """

@@ -28,7 +28,8 @@ CALL_TIMEOUT_MS = 5_000
 
 
 class ProcessAdmission:
-    """Starts an add-node operation for each of `processes` that is not a member. This runs in their main process.
+    """Adds a host's additional broker processes to the cluster, by starting an add-node operation for each one that is
+    not a member yet. This runs in the host's main process.
 
     A process that was removed stays out until its data directory is deleted, because its disk cannot be added again.
     """

@@ -26,8 +26,9 @@ class ProducerIds:
         self._allocating = asyncio.Lock()
 
     async def allocate(self, count: int, timeout_ms: int) -> int:
-        """Return the first of `count` consecutive ids, from this node's block or from a new one. Raises the errors of
-        ``Controller.call_with_retries``."""
+        """Allocate `count` consecutive producer ids and return the first. If this node has too few ids in reserve, it
+        requests a new block from the controller leader, and raises RaftmqError if that fails.
+        """
         assert 0 < count <= nodes.PRODUCER_ID_BLOCK
         async with self._allocating:
             block = self._block
@@ -42,16 +43,20 @@ class ProducerIds:
             return block[0]
 
     async def stock(self, timeout_ms: int) -> None:
-        """Prefetch a block when a tenth of the current one is left, so that producers can start while the controller
-        has no quorum. Raises the errors of ``Controller.ask_leader``."""
+        """Prefetch a block of producer ids when a tenth of the current one is left, so that producers can start while
+        the controller has no quorum. Raises RaftmqError if the call to the controller leader fails.
+        """
         if len(self._block) <= nodes.PRODUCER_ID_BLOCK // 10:
             block = _ids(await self._controller.ask_leader(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
             if len(block) > len(self._block):
                 self._block = block
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Allocate a block to a node, on the controller leader. Raises NotReady and the errors of
-        ``Controller.decide``."""
+        """Allocate a block of producer ids to the requesting node. This runs on the controller leader.
+
+        Raises NotReady if that node has not registered yet, and the errors of ``Controller.decide`` if the allocation
+        cannot be committed.
+        """
         node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)
         if node not in self._controller.image.nodes:
             raise NotReady(f"node {node} has not registered yet: try again")

@@ -42,8 +42,11 @@ class QueueGroups:
         )
 
     async def set(self, request: SetQueueGroup, timeout_ms: int, *, validate_only: bool = False) -> QueueGroupRecord:
-        """Create or change a group, and return its new state. Raises the errors of ``Controller.decide``, or a
-        validation error."""
+        """Create or change a queue group, and return its new state.
+
+        Invalid settings raise a validation error. If the change cannot be committed, the errors of
+        ``Controller.decide`` are raised.
+        """
 
         def decide(image: MetadataImage) -> Sequence[Event]:
             return resume_redrive_policies(image, queue_groups.set_group(image, request), request.topic)
@@ -54,7 +57,10 @@ class QueueGroups:
         return _found(self._controller.image, request)
 
     async def delete(self, topic: str, name: str, timeout_ms: int) -> None:
-        """Delete a group. Raises UnknownTopic, UnknownQueueGroup and the errors of ``Controller.decide``."""
+        """Delete a queue group. Raises UnknownTopic or UnknownQueueGroup if it does not exist.
+
+        If the change cannot be committed, the errors of ``Controller.decide`` are raised.
+        """
         await self._controller.decide(lambda image: queue_groups.delete_group(image, topic, name), timeout_ms)
 
     async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
@@ -80,7 +86,9 @@ class QueueGroups:
         return found
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Create a group with default settings unless it exists. This is the leader's side of ``ensure``."""
+        """Handle another node's request to create a queue group with default settings unless it exists. This runs on
+        the controller leader, on behalf of ``ensure``.
+        """
         asked = storage_pb2.EnsureQueueGroup.FromString(request)
         new_group = SetQueueGroup(asked.topic, asked.name, QueueSettings(), only_new=True)
         await self._controller.decide(lambda image: queue_groups.set_group(image, new_group), timeout_ms)

@@ -94,7 +94,9 @@ class ReplayProgress:
         return is_current
 
     def has_read(self) -> bool:
-        """Return whether this node has applied everything that the previous process knew to be committed."""
+        """Return whether this node has applied every metadata entry that it knew to be committed before its last
+        restart.
+        """
         if not self._has_read:
             replica = self._replicas.group(CONTROLLER_GROUP)
             self._has_read = replica is None or replica.machine.applied_index >= self._committed_before

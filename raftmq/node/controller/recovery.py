@@ -55,8 +55,8 @@ def held_to_proto(replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaI
 def held_from_proto(
     message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId
 ) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
-    """Decode a node's survey response into the replicas on its `disk` and the peer disks that it has recently heard
-    from.
+    """Decode a node's report for quorum recovery. Return the replicas that survive on the node's `disk`, and the peers
+    that the node has recently heard from.
     """
     replicas = []
     for replica in message.replicas:
@@ -325,7 +325,8 @@ class Recovery:
             return plan, survey
 
     async def _go_on(self, groups: Collection[LostGroup]) -> None:
-        """Force a new leader in each of these Raft groups, in two steps that each cover all the groups at once.
+        """Force a new leader in each of these Raft groups, which have lost their majority. This takes two steps, and
+        each step covers all the groups at once.
 
         First the surviving replicas move to a new term, and then the most complete replica leads as the only voter.
         """

@@ -140,7 +140,9 @@ class Coordinator:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     async def change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> list[RaftmqError | None]:
-        """Replicate a change like ``Proposals.change``, unless the applied state already rejects it."""
+        """Replicate a change to the consumer group `name` through Raft, and return the result. A change that the
+        current state already rules out is rejected without being proposed.
+        """
         self.machine(at).expect_possible(name, change)
         try:
             return await self.proposals.change(at, name, change, timeout_ms) or []
@@ -229,8 +231,11 @@ class Coordinator:
     async def commit_enlisted(
         self, at: GroupId, name: str, commit: commands.Commit, enlist: Callable[[], Awaitable[None]], timeout_ms: int
     ) -> list[RaftmqError | None]:
-        """Commit offsets in a transaction, after `enlist` has added the group to that transaction. This order ensures
-        that no offset waits for a transaction end that never comes.
+        """Commit a consumer group's offsets as part of a transaction, after calling `enlist` to add the group to that
+        transaction.
+
+        This order ensures that the group is told when the transaction commits or aborts, so that no offset stays
+        pending forever.
 
         Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
         enlist again.
@@ -248,14 +253,18 @@ class Coordinator:
             enlistments.end(enlistment)
 
     async def end_transaction(self, at: GroupId, groups: Sequence[str], end: TransactionEnd, timeout_ms: int) -> None:
-        """Apply the end of a producer's transaction to `groups`. This is idempotent, and harmless for a group that no
-        longer exists. Raises the errors of ``Proposals.change``."""
+        """Commit or abort the offsets that a producer's transaction has pending in the consumer groups `groups`.
+
+        This is idempotent, and harmless for a group that no longer exists. Raises the errors of ``Proposals.change`` if
+        the change cannot be replicated.
+        """
         self._enlistments_of(at).void(end.producer_id)
         change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
-        """Return the transactional offset commits that are being added to their transactions in the current Raft term.
+        """Return the tracker of offset commits that are waiting, in the current Raft term, for their consumer group to
+        be added to a transaction.
 
         Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
         """
@@ -377,8 +386,8 @@ class Coordinator:
         return due
 
     def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raise NotReady if a consumer group may subscribe to one of these topics but does not have its
-        metadata yet.
+        """Raise NotReady unless the consumer groups in the Raft group `at` have up-to-date topic metadata, and this
+        node already knows the topics in `topic_ids`.
         """
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
@@ -415,8 +424,9 @@ class Coordinator:
         return changes
 
     def _facts(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
-        """Return the metadata of the existing topics among `names`. `group` may have newer metadata than this node,
-        from the previous coordinator."""
+        """Return the metadata of the existing topics among `names`. If the consumer group has newer metadata for a
+        topic than this node, stored by the previous coordinator, that version is used.
+        """
         image = self._image()
         known = {} if group is None else group.facts
         facts: list[TopicMetadata] = []

@@ -148,7 +148,9 @@ class GroupPositions:
             raise failed[0]
 
     def _wanted(self, image: MetadataImage) -> dict[TopicPartition, GroupId]:
-        """Return the partitions with a replica on this node whose consumed positions are needed."""
+        """Return the partitions on this node that need consumer groups' committed offsets, either to enforce a backlog
+        limit or to delete records that all groups have consumed.
+        """
         groups = image.queue_groups.values()
         kept = {group.topic_id for group in groups if group.settings.retention == "all_groups"}
         return {

@@ -82,7 +82,10 @@ class Proposals(Generic[ChangeT, ResultT]):
         return result
 
     def _propose(self, at: GroupId) -> None:
-        """Propose the waiting changes in order of arrival. Tasks start in order of creation, and propose at once."""
+        """Batch the pending changes for the Raft group `at` into log entries, and propose them in order of arrival.
+
+        The order is kept because tasks start in order of creation, and each proposes at once.
+        """
         part: list[_PendingProposal[ChangeT, ResultT]] = []
         size = 0
         for waiting in self._waiting.pop(at):

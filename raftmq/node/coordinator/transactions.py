@@ -198,7 +198,9 @@ class TransactionCoordinator:
         return known
 
     async def _spare(self, known: Transaction) -> ProducerId:
-        """Return a new producer id of the same owner if the current one is running out of epochs, and otherwise 0."""
+        """Allocate a replacement producer id, owned by the same user, if the current one is close to its maximum epoch.
+        Otherwise return 0.
+        """
         if known.epoch + 3 < EPOCH_MAX:
             return ProducerId(0)
         return ProducerId(known.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())

@@ -123,7 +123,9 @@ class ClientActivity:
         return source
 
     def end(self, source: Source | None) -> None:
-        """Record that a consuming request has finished. A source that has never returned a response is forgotten."""
+        """Record that a consuming request has finished. Its topic and group are forgotten if no request for them is in
+        flight and none has ever returned a response.
+        """
         if source is not None:
             use = self._sources[source]
             use.in_flight -= 1

@@ -19,7 +19,8 @@ CALL_MAX_MS = 300_000
 
 
 def answer_within_ms(remaining_ms: float | None) -> int:
-    """Return how long a call may work: the caller's remaining time less 50 ms or 10 %, whichever is more.
+    """Return the time budget of a call in milliseconds: the time until the caller's deadline, minus a safety margin of
+    50 ms or 10 %, whichever is larger.
 
     The margin is at most half of the remaining time. `remaining_ms` is None if the caller set no deadline.
     """

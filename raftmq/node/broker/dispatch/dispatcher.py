@@ -269,7 +269,7 @@ class CallDispatcher:
     # -- authorization and routing -----------------------------------------------------------------------------------
 
     def admit_by(self, admission: Admission) -> None:
-        """Set the admission policy. Call this before serving."""
+        """Set the policy that decides which callers this node serves and what they may do. Call this before serving."""
         self._admission = admission
         self.authorizer = admission.authorizer
 
@@ -322,8 +322,8 @@ class CallDispatcher:
         return None if target is None else target(request)
 
     async def target(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Route like ``find``, but wait briefly for an unknown topic or group, which another node may have just
-        created.
+        """Authorize `request` and return where to route it. Unlike ``find``, wait briefly for an unknown topic or
+        group, which another node may have just created.
         """
         retry: LeaderRetry | None = None
         allowed = False
@@ -406,18 +406,22 @@ class CallDispatcher:
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
-        """Return the response to a request that ``find`` or ``target`` has already routed."""
+        """Handle or forward a request whose destination, `responders`, has already been determined, and return the
+        response.
+        """
         method = self.methods[name]
         answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def fan_out(self, name: str, plan: FanOut, context: CallContext) -> Any:
-        """Send several requests of one method and merge the responses. Raises the errors of ``FanOut.merge``."""
+        """Send several requests of one method concurrently and merge the responses. The merge function of `plan`
+        decides which errors are raised.
+        """
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Try to start `request` on this node without creating a task. The callback `settle` later receives a function
-        that builds the response.
+        """Try to start handling `request` on this node without the cost of an asyncio task. When the work is done,
+        `settle` is called with a function that builds the response.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """

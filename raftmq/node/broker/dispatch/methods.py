@@ -86,7 +86,7 @@ class FanOut:
 
 @frozen
 class AtNode:
-    """Routes a request to the node that it names."""
+    """A routing decision that sends a request to one specific node instead of a leader."""
 
     node: NodeId
 

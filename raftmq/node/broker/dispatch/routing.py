@@ -79,7 +79,9 @@ def may_route_again(error: RaftmqError, *, reads: bool) -> bool:
 
 
 class Forwarder:
-    """Forwards a call to another node, turning every failure into a ``RaftmqError`` with an accurate outcome."""
+    """Forwards a call to another node. Every failure becomes a ``RaftmqError`` that says whether the call may have
+    taken effect.
+    """
 
     def __init__(self, forward: ForwardCall) -> None:
         self._forward = forward

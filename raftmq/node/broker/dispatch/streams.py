@@ -111,7 +111,8 @@ CREDIT_MAX = 2**63 - 1
 
 
 class Credit:
-    """Flow-control credit in items and bytes. Grants add up.
+    """The flow-control credit of a stream: how many items and bytes the client allows the server to send. Each grant of
+    credit from the client adds to the balance.
 
     A kind of credit (records or bytes) that was never granted is unlimited, but nothing is sent before the first grant.
     The message that exhausts a balance is sent whole, so a balance can go negative once.

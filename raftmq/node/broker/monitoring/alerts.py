@@ -49,7 +49,7 @@ def _split(text: str) -> tuple[str, str]:
 
 
 def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
-    """Count a partition, and keep it as an example if there are fewer than `EXAMPLES`."""
+    """Add a partition to the tally `counted`, and list it as an example unless there are enough examples already."""
     counted.count += 1
     counted.internal += is_own(topic)
     if len(counted.examples) < EXAMPLES:
@@ -59,8 +59,8 @@ def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> 
 def of_partitions(
     leaderless: monitoring_pb2.PartitionCount, short: Sequence[monitoring_pb2.ShortPartitions]
 ) -> Iterator[Concern]:
-    """Yield alerts for unhealthy partitions. `short` has each leader's report on partitions that lack in-sync
-    replicas.
+    """Yield alerts for partitions that have no leader or too few in-sync replicas. `short` has each node's report on
+    the partitions that it leads and that lack in-sync replicas.
     """
     kinds = (
         ([leaderless], URGENCY_NOW, "without a leader", "reads and writes fail"),

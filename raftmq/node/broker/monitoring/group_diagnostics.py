@@ -61,7 +61,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
 
 
 def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
-    """Return the group's positions in the partitions where it lags most."""
+    """Return a consumer group's committed offsets in the partitions where it lags most."""
     behind = sorted(
         (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
     )

@@ -53,7 +53,9 @@ class HangingTransaction:
     """How long it has been open, or 0 if unknown."""
 
     def explain(self, evidence: Sequence[str]) -> Explanation:
-        """Return the diagnosis, with `evidence` about the readers or the partition."""
+        """Explain that this transaction blocks consumers, and how to abort it. `evidence` lists supporting facts about
+        the consumers or the partition.
+        """
         where = f"{self.at.topic}/{self.at.partition}"
         blocked = f"consumers of {where} are blocked at offset {self.at.offset}"
         if not self.transaction:
@@ -102,7 +104,9 @@ async def find_holding(
 
 
 async def _name(calls: InternalCalls, context: CallContext, at: Position) -> HangingTransaction | None:
-    """Identify the transaction that starts at `at`. Return None if it is recent or has just ended."""
+    """Identify the open transaction that starts at the partition and offset `at`. Return None if it began recently or
+    has just ended.
+    """
     producer_id = await _producer(calls, context, at)
     if producer_id is None:
         return None

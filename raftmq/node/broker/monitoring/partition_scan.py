@@ -27,7 +27,9 @@ class Scan:
     """
 
     def __init__(self, search: monitoring_pb2.SearchRecordsRequest, read: Read, deadline: float) -> None:
-        """Prepare a scan. `search` must have exactly one range, with an end. `deadline` is in event loop time."""
+        """Prepare to scan one partition. `search` must have exactly one offset range, with an end offset. `deadline` is
+        in event loop time.
+        """
         self._search = search
         self._read = read
         self._deadline = deadline

@@ -373,7 +373,9 @@ class Activity:
                     yield (queue_id, replica.id), group, machine, replica
 
     def short(self) -> monitoring_pb2.ShortPartitions:
-        """Return the partitions that this node leads and that are short of in-sync replicas."""
+        """Return the partitions that this node leads and that are under-replicated or have too few in-sync replicas to
+        accept writes.
+        """
         image, found = self._controller.image, monitoring_pb2.ShortPartitions()
         for group_id, replica in self._local_partitions.replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:

@@ -241,7 +241,9 @@ def _end(bounds: broker_pb2.PartitionOffsets) -> int:
 
 
 def _has_more(request: Search, response: monitoring_pb2.SearchRecordsResponse, ranges: dict[int, Range]) -> bool:
-    """Return whether unscanned records remain within the request's `newest` limit."""
+    """Return whether a search can continue: some partition has unscanned records, and fewer than `request.newest` of
+    its records have been scanned.
+    """
     return any(
         ranges[rest.partition].end - ranges[rest.partition].first - (rest.end - rest.first) < (request.newest or NEWEST)
         for rest in response.rest

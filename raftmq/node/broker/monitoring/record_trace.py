@@ -183,7 +183,9 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
 
 
 def _offsets(row: BatchRow) -> set[int]:
-    """Return the offsets of the records in a batch with gaps."""
+    """Return the offsets of the records in a stored batch whose offsets are not consecutive, as after log
+    compaction.
+    """
     header = types_pb2.BatchHeader.FromString(row.header)
     return set(record_offsets(header, open_records(header, row.payload), row.base_offset))
 

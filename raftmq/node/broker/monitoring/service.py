@@ -177,7 +177,9 @@ class MonitoringService:
         return response
 
     async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
-        """Return a snapshot without topics but with the known leaders, and the partitions that have no leader."""
+        """Return a cluster snapshot that covers only the nodes and how many partitions each leads, together with a
+        count of the partitions that have no leader.
+        """
         snapshot = await self._node_snapshots.get()
         leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
         for group, place in self._view.controller.image.groups.items():
@@ -189,7 +191,9 @@ class MonitoringService:
         return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
 
     async def _snapshot(self) -> Snapshot:
-        """Return a snapshot with all partitions. It is refreshed early if a node has failed or returned."""
+        """Return a cached snapshot of the cluster's state, including all partitions. It is refreshed early if a node
+        has gone down or come back.
+        """
         snapshot, nodes = await asyncio.gather(self._snapshots.get(), self._node_snapshots.get())
         if nodes.taken > snapshot.taken and nodes.silent.keys() != snapshot.silent.keys():
             self._snapshots.expire()
@@ -339,7 +343,9 @@ class MonitoringService:
         return list(rows.values()), self._all_nodes.missing(parts)
 
     def _dead_letter_sources(self, topic: str, sees: Sees) -> list[monitoring_pb2.DeadLetterSource]:
-        """Return the first visible queue groups that send their dead letters to `topic`."""
+        """Return the first few queue groups that send their dead letters to `topic`, among those that the caller may
+        see.
+        """
         image = self._view.controller.image
         if self._dead_letter_queues is None or self._dead_letter_queues.image is not image:
             self._dead_letter_queues = DeadLetterQueues(image)

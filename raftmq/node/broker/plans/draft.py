@@ -114,8 +114,8 @@ def outdated(why: str) -> PlanOutdated:
 def unless_changed(
     look: Callable[[PlanContext], Awaitable[object]], seen: object, why: str
 ) -> Callable[[PlanContext], Awaitable[None]]:
-    """Return a check that rejects the plan as out of date if `look` no longer returns `seen`, its result at preview
-    time.
+    """Return a check that rejects a previewed change if the cluster has changed since the preview. The check calls
+    `look` again and compares the result with `seen`, its result at preview time.
     """
 
     async def guard(planning: PlanContext) -> None:

@@ -26,7 +26,8 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
-        """Return the offsets that must be unchanged when the reset is applied.
+        """Return the offsets shown in the preview of an offset reset. The reset is applied only if they are still the
+        same.
 
         For "latest" the target keeps moving, so it is not compared: the requests use the previewed offset instead.
         """

@@ -297,8 +297,8 @@ def _partition(change: plans_pb2.LettersChange) -> int | None:
 def _pinned(
     kind: type[Any], change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
 ) -> list[Any]:
-    """Return requests that select exactly the previewed dead letters by offset, excluding any that are dead-lettered
-    again.
+    """Build requests that select, by offset, exactly the dead letters shown in a preview. A message that is
+    dead-lettered again after the preview is not selected.
     """
     requests = []
     for chosen in counted.chosen:

@@ -23,7 +23,9 @@ class ConsumerTimeout:
     wall_ms: Callable[[], int] = int
 
     async def extend(self, group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
-        """Extend as ``QueueGroupLeader.extend`` does, but report the overdue leases as expired."""
+        """Extend the leases in `request`. Leases older than the consumer timeout are not extended, and are reported as
+        expired.
+        """
         if not self.timeout_ms or (state := group.state) is None:
             return await group.extend(request)
         limit_ms = self.wall_ms() - self.timeout_ms

@@ -122,7 +122,9 @@ class Copies:
         return [*filter(None, before.decode(errors="replace").split(",")), self._topic]
 
     def _is_authentic(self, letter: DeadLetter) -> bool:
-        """Return whether the dead-letter headers that the original already has were written by a node."""
+        """Return whether the dead-letter headers already on a message were signed by a node, rather than set by a
+        client.
+        """
         return self._seals.vouch_for(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
 
     def shares(self, letter: DeadLetter) -> bool:
@@ -134,7 +136,8 @@ class Copies:
         return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
 
     def runs(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
-        """Split dead letters that go to the same topics into runs, each of which is sent in one request.
+        """Split dead letters that go to the same topics into batches (runs), each of which is sent in one produce
+        request.
 
         A run holds messages parked at the same moment, up to `batch_bytes`. A retry produces the same runs with the
         same ids, unless some messages were redriven or dropped since, or more were parked in the same millisecond.
@@ -153,7 +156,7 @@ class Copies:
     def requests(
         self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
     ) -> list[broker_pb2.ProduceRequest]:
-        """Return the produce requests that append a run of dead letters to the topic `name`.
+        """Return the produce requests that append copies of the dead letters in `run` to the topic `name`.
 
         Several copies are sent as batches.
         """
@@ -171,7 +174,9 @@ class Copies:
         ]
 
     def _alone(self, name: str, topic: TopicRecord | None, letter: DeadLetter) -> broker_pb2.ProduceRequest:
-        """Return the request for a single copy, with as many dead-letter headers as fit."""
+        """Build the produce request that copies one dead letter to the topic `name`. Dead-letter headers are dropped as
+        needed to fit the topic's batch size limit.
+        """
         message_id = letter.message_id
         plain = broker_pb2.ProduceRequest(
             topic=name, records=[self._copy(letter, self._about(letter))], message_id=message_id
@@ -204,8 +209,8 @@ class Copies:
         )
 
     def _copy(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
-        """Build the copy of a dead letter: add the `about` headers, and drop the original's delivery schedule and
-        expiry.
+        """Build the record that is sent to a dead-letter topic: the original message with the dead-letter headers in
+        `about`, and without its delivery schedule and expiry.
 
         A message can pass through an exchange any number of times, so it keeps only the headers from the last time that
         it was dead-lettered.

@@ -112,7 +112,8 @@ class DeadLetters:
             del self._woken[partition, queue]
 
     async def copy(self, partition: GroupId, queue: QueueId, stuck: OffsetSet) -> bool | None:
-        """Copy the parked messages except those in `stuck`, adding failures to `stuck`.
+        """Copy a queue group's dead letters in one partition to their dead-letter topics. Offsets in `stuck` are
+        skipped, and offsets that fail are added to it.
 
         Returns True when done, False if the source partition failed, and None if it is not led here or the group does
         not forward dead letters.
@@ -159,7 +160,8 @@ class DeadLetters:
         return following is not None
 
     async def _remove_copied(self, leader: QueueGroupLeader) -> None:
-        """Remove the dead letters that were copied before ``dead_letter_remove`` was enabled.
+        """Remove dead letters from their source queue that were copied to a dead-letter topic before the setting
+        ``dead_letter_remove`` was enabled.
 
         This is skipped at cluster versions whose nodes do not compare the time of parking, because a message that is
         parked again at this moment would be removed without a copy.
@@ -171,7 +173,9 @@ class DeadLetters:
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 
     async def _carry(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> Sequence[bool]:
-        """Send the copies and return for each whether it was delivered."""
+        """Send copies of `letters` to the group's dead-letter topic or exchange, and return for each whether it was
+        delivered.
+        """
         carrier = self.carrier(topic, group) if self.carrier and group.settings.dead_letter_exchange else None
         if carrier is None:
             return await self._produce(topic, group, letters)
@@ -224,7 +228,7 @@ class DeadLetters:
     async def _send(
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
-        """Send one run of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
+        """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
                 await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
@@ -242,7 +246,7 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """Yield the runs of dead letters in order, up to `most` at a time.
+    """Group batches of dead letters (`runs`) into lists of at most `most` batches, keeping their order.
 
     With `by_key`, runs yielded together share no key.
     """

@@ -211,7 +211,9 @@ class _Move:
         return None
 
     async def release(self) -> None:
-        """Release the messages that were not moved, without counting a delivery. Otherwise their leases expire."""
+        """Release the messages that were not moved, so that they are available in the dead-letter queue again, without
+        counting a delivery attempt. If this fails, their leases expire instead.
+        """
         if self._held:
             request = queue_pb2.ReleaseRequest(
                 topic=self._request.topic, group=self._request.group, tokens=sorted(self._held), undelivered=True
@@ -230,8 +232,8 @@ def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: st
 
 
 def _restored(record: types_pb2.Record) -> types_pb2.Record:
-    """Return a dead letter without its dead-letter headers, delay and expiry. Signed sender headers (seals)
-    stay valid.
+    """Return a dead letter as it is published back to its source queue: without its dead-letter headers, delay and
+    expiry. The signed headers that identify its sender stay valid.
     """
     return types_pb2.Record(
         key=record.key if record.HasField("key") else None,

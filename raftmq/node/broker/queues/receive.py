@@ -197,7 +197,9 @@ class ReceiveMethod:
         return response
 
     async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
-        """Return the queue group, creating it if needed. Return None if it is missing and the worker is leaving."""
+        """Return the queue group of a Receive request, creating it if needed. Return None if the group does not exist
+        and the request only announces that the worker is leaving.
+        """
         if request.only_existing_group:
             return self._groups.group(request.topic, request.group)
         groups = self._view.controller.queue_groups
@@ -291,8 +293,8 @@ class ReceiveMethod:
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
 
     def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
-        """Divide `room` messages among the partitions that this node leads, by their ready counts, starting after
-        `first`.
+        """Decide how many messages to take from each other partition that this node leads, up to `room` in total.
+        Partitions are visited in order after `first`, and each gives as many messages as it has ready.
         """
         group, shares = self._view.controller.queue_groups.known(topic.name, name), dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
@@ -392,7 +394,7 @@ def release_unused(
 
 
 def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
-    """Modify `request` so that it does not wait, and return it."""
+    """Change a Receive request so that it returns immediately instead of long-polling, and return it."""
     request.ClearField("max_wait")
     request.max_messages = 1  # for a leader that does not know the call
     return request

@@ -113,7 +113,9 @@ class SettleMethods:
         return FanOut(parts, self._merge, LIMIT_MS)
 
     async def settle(self, request: Request, context: CallContext) -> Any:
-        """Settle or extend as the leader of the tokens' partition. The request has already passed `target`."""
+        """Acknowledge, release, retry or dead-letter leased messages, or extend their leases, as the leader of their
+        partition. The request has already been validated and routed.
+        """
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
         record = self._groups.group(request.topic, request.group)
@@ -201,7 +203,9 @@ class SettleMethods:
     async def ack_and_publish(
         self, request: queue_pb2.AckAndPublishRequest, context: CallContext
     ) -> queue_pb2.AckAndPublishResponse:
-        """Acknowledge and append as the leader of the tokens' partition. The request has passed `_publish_target`."""
+        """Acknowledge leased messages and append new records to the same partition, as its leader. The request has
+        already been validated and routed.
+        """
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
         record = self._groups.group(request.topic, request.group)
@@ -231,7 +235,7 @@ class SettleMethods:
 
 
 def _part(request: Request, positions: list[int]) -> Request:
-    """Return the request for the tokens at `positions`.
+    """Return a copy of `request` that has only the delivery tokens at the indexes in `positions`.
 
     It is built field by field, because a full copy for each of a thousand partitions would take a thousand times the
     request's memory.
@@ -268,7 +272,9 @@ def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:
 
 
 def _batch_of(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
-    """Return the records as a batch whose message id is derived from the tokens."""
+    """Build the batch of records that an AckAndPublish request publishes. Its message id is a hash of the delivery
+    tokens, so a retry has the same id.
+    """
     message_id = f"ack-{sha256(b''.join(request.tokens)).hexdigest()[:32]}"
     batch = make_batch(request.records, message_id=message_id)
     return check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")

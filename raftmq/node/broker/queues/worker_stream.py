@@ -152,7 +152,9 @@ class _Worker:
             task.cancel()
 
     def give_way(self) -> None:
-        """Leave a single-active-worker group when the stream ends, so that the next worker can take over at once."""
+        """Give up this worker's place in a queue group that allows only one active worker, so that the next worker can
+        take over as soon as the stream ends.
+        """
         if self._is_single and self._subscription.worker:
             request = self._request(0)
             request.leave = True
@@ -223,6 +225,6 @@ def _subscription_blamed() -> Iterator[None]:
 
 
 def _pass_on(stream: Stream, task: asyncio.Task[None]) -> None:
-    """End the stream with the error of ``pull``, if it failed."""
+    """End the stream with the error of the task that receives messages for it, if that task failed."""
     if not task.cancelled() and (error := task.exception()) is not None:
         stream.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))

@@ -81,7 +81,7 @@ class AclDryRun:
         return sorted(host for host, at in self._nameless.items() if at >= since)
 
     def missing_rules(self) -> list[Rule]:
-        """Return the rules that users would need to keep working.
+        """Return the ACL rules that users would need for their recent calls to succeed once ACLs are enforced.
 
         Operations that current rules allow are omitted, as are those that they explicitly deny.
         """

@@ -74,7 +74,7 @@ SIGNED_IN: tuple[Need, ...] = ()
 
 
 def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether the request affects only one group and the message stays in the log for the others."""
+    """Return whether a request affects only one queue group, and leaves the message in the log for the other groups."""
     return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
 
 
@@ -129,7 +129,9 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
 
 
 def _binding(*needs: Need) -> tuple[Need, ...]:
-    """Exempt a caller from `needs` if the rules for the resource BINDING allow both ends of the binding."""
+    """Return the permissions `needs` with an exemption: they are not required of a caller whose ACL rules of type
+    BINDING allow both the source and the destination of the binding.
+    """
     return tuple(replace(need, unless=binding_permissions.may_bind) for need in needs)
 
 
@@ -354,7 +356,9 @@ class Authorizer:
         *,
         audit: AuditLog | None = None,
     ) -> None:
-        """Without `owners`, producer ids are not tied to users. `image` returns the current metadata."""
+        """Create the authorizer. `owners` ties producer ids to users; without it, no id has an owner. `image` returns
+        the current metadata.
+        """
         self.permissions = permissions
         self._image = image
         self._owners = owners
@@ -403,7 +407,9 @@ class Authorizer:
             self._owners.check(caller, producer_id, field)
 
     async def own(self, caller: Caller, producer_id: int) -> int:
-        """Bind a new producer id, or the first of a range, to `caller`, and return the id to use."""
+        """Make `caller` the owner of a newly allocated producer id, or of a range that starts with it, and return the
+        id that the client must use.
+        """
         return (
             producer_id
             if self._owners is None or caller.kind is CallerKind.NODE
@@ -411,7 +417,7 @@ class Authorizer:
         )
 
     def check_stream(self, method: str, caller: Caller) -> None:
-        """Authorize the start of a stream like ``check``. Its requests are checked separately."""
+        """Authorize `caller` to open a stream of `method`. The requests on the stream are authorized separately."""
         try:
             self.check(method, None, caller)
         except RaftmqError as error:

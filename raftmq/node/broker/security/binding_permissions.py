@@ -12,7 +12,7 @@ from raftmq.v1.exchanges_pb2 import BindRequest
 
 
 def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether the rules for the resource BINDING allow a Bind or Unbind request.
+    """Return whether the caller's ACL rules of type BINDING allow a Bind or Unbind request.
 
     A deny rule for one of the usual permissions still wins. The destination is empty when the AMQP front end checks a
     binding to the client's own transient queue.
@@ -33,8 +33,10 @@ def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a DeleteExchange request is not forced, or its caller may alter every exchange that can be bound
-    to the deleted one. Those are in the same virtual host.
+    """Return whether a DeleteExchange request may remove the bindings from other exchanges to the deleted one.
+
+    Only a forced request removes them. Its caller must be allowed to alter every exchange in the same virtual host,
+    because any of those can be bound to the deleted one.
     """
     wildcard = VirtualHost.containing(request.name).wildcard
     return not request.force or bool(rights(image.rules, caller.name, Resource.EXCHANGE, wildcard) & Operation.ALTER)

@@ -61,7 +61,9 @@ def _limits(settings: TopicSettings) -> tuple[float, ...]:
 
 
 def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
-    """Return whether the new settings drop records or messages beyond a depth limit that the old settings kept."""
+    """Return whether the backlog limit `wanted` can drop records or messages that the current limit, `present`,
+    keeps.
+    """
     if not wanted or wanted.holds_back:
         return False
     before = NO_LIMIT if present.holds_back else present
@@ -72,7 +74,9 @@ def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
 
 
 def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a SetGroup request removes nothing from the log that was retained before."""
+    """Return whether the new queue group settings in a SetGroup request keep every record in the log that the current
+    settings keep.
+    """
     given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
     wanted = QueueSettings(**given)
     known = next((group for group in _groups(image, request.topic) if group.name == request.group), None)

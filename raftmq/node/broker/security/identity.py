@@ -73,7 +73,9 @@ class Identification:
         return Client(caller, caller.name if self._enforced and caller.name else quota, address)
 
     async def check(self, client: Client) -> Caller:
-        """Recheck the credential of a long-running call and return its caller. Raises like ``client``."""
+        """Recheck the credential of a long-running call and return its caller. Raises Unauthenticated if the credential
+        is no longer valid.
+        """
         if not client.authorization:
             return client.caller
         accepts_passwords = self._profile.accepts_passwords(is_encrypted=self._has_tls)

@@ -116,12 +116,14 @@ class Quotas:
             self._charge(client, "fetch_bytes_per_s", size)
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
-        """Admit a request like ``admit``, but wait instead of raising."""
+        """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
         await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
     def fetch_allowance(self, client: str) -> float:
-        """Return the bytes that `client` may fetch now: 0 if it must wait, and infinity if nothing has limited it."""
+        """Return how many bytes the fetch quota of `client` allows now: 0 if the client must wait, and infinity if no
+        fetch quota has been applied to it.
+        """
         quota = self._quota_of(client)
         if quota is None or (bucket := self._buckets_of(client, quota).get("fetch_bytes_per_s")) is None:
             return inf
@@ -211,7 +213,9 @@ class Quotas:
 
 
 class Allowance:
-    """Tracks the quota and memory use of a stream that rejects excess requests; see ``StreamHandler.refuses``."""
+    """Tracks the quota and memory use of a stream that rejects requests over a limit, instead of making them wait; see
+    ``StreamHandler.refuses``.
+    """
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
         self._quotas = quotas
