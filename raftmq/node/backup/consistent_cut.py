@@ -244,8 +244,8 @@ class ConsistentCut:
 
     @staticmethod
     def _number_writes(tails: Sequence[Tail]) -> None:
-        """Match each transactional write whose commit or abort marker has no number to the transaction that it belongs
-        to.
+        """Match each transactional write to its transaction, if no numbered commit or abort marker has identified it
+        yet.
 
         That is the producer's first transaction that enlisted the written participant and is not before the write's
         lowest possible position.

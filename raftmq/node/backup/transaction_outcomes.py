@@ -251,8 +251,8 @@ class _Resolver:
             self._unverified.add(name)
 
     def _lacks(self, where: Participant, decision: _Decision) -> bool:
-        """Return whether a partition or consumer group has no trace of a transaction because it was backed up before
-        the transaction reached it.
+        """Return whether a partition or consumer group was backed up before a transaction reached it. Call this only
+        for a participant that has no trace of the transaction.
 
         This is false if the participant was deleted, is reported as missing, or has run long enough since the
         transaction to forget the producer.

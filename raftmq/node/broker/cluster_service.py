@@ -139,7 +139,9 @@ def restraints(
 
 
 def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
-    """Return one throttle report for each topic and group whose backlog limit has recently blocked producers."""
+    """Return one throttle report for each topic and group whose backlog limit has recently caused records to be
+    delayed, rejected or dropped.
+    """
     found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
         partition_of = image.groups.get(group)

@@ -198,7 +198,8 @@ class DiskEpochs:
         """Deliver a Raft message from a peer, but only after that peer has confirmed that this node's disk was not
         rolled back.
 
-        The peer confirms this by storing an epoch that this process created. Until then, its messages are buffered.
+        The peer confirms this by storing an epoch that this process created. Until then, up to ``FRAMES_HELD_MAX`` of
+        its messages are buffered, and further ones are dropped. A peer whose version cannot store epochs is exempt.
         """
         if self.is_lost:
             return

@@ -56,7 +56,9 @@ class DeadLetterMethods:
         }
 
     def _partitions(self, request: Count | Listing) -> list[PartitionRecord]:
-        """Validate a CountDeadLetters or ListMessages request, and return the partitions that it selects."""
+        """Validate the fields that CountDeadLetters and ListMessages requests share, and return the selected
+        partitions.
+        """
         topic = self._view.topic(request.topic)
         expect_at_most(OFFSETS_MAX, len(request.filter.offsets), "filter.offsets")
         timestamp_ms(request.filter, "parked_after", "filter.")

@@ -33,10 +33,11 @@ def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a DeleteExchange request may remove the bindings from other exchanges to the deleted one.
+    """Return whether a DeleteExchange request is allowed with respect to the bindings from other exchanges to the
+    deleted one.
 
-    Only a forced request removes them. Its caller must be allowed to alter every exchange in the same virtual host,
-    because any of those can be bound to the deleted one.
+    A request that is not forced removes no such bindings, so it always passes. For a forced request, the caller must be
+    allowed to alter every exchange in the same virtual host, because any of those can be bound to the deleted one.
     """
     wildcard = VirtualHost.containing(request.name).wildcard
     return not request.force or bool(rights(image.rules, caller.name, Resource.EXCHANGE, wildcard) & Operation.ALTER)
