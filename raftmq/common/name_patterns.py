@@ -148,7 +148,7 @@ class TopicPattern:
         return inner
 
     def _equivalents(self, chars: frozenset[str]) -> frozenset[str]:
-        """Return the characters that match where the pattern has `chars`."""
+        """Return the characters that the pattern characters `chars` match. By default, each matches only itself."""
         return chars
 
     def _anchor(self, char: str, after: int) -> int:

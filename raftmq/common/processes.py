@@ -34,7 +34,7 @@ def directory_name(node: int) -> str:
 
 
 def node_of_directory(name: str) -> NodeId | None:
-    """Return the additional process that a subdirectory of this name belongs to, or None for any other name."""
+    """Return the node id of the additional process whose data directory has this name, or None for any other name."""
     found = _DIRECTORY.fullmatch(name)
     return None if found is None else NodeId(int(found[1]))
 

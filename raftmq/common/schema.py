@@ -297,8 +297,10 @@ class Schema(Generic[SettingsT]):
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the settings to include in responses and metadata events. It omits durations whose value and default
-        are both 0, and any nested message (such as `depth`) in which every setting has its default.
+        """Return the setting values to include in API responses and metadata events.
+
+        Durations whose value and default are both 0 are omitted. So is any nested message, such as the backlog limit
+        `depth`, in which every setting has its default.
         """
         values = {option.name: getattr(settings, option.name) for option in self}
         written = {"", *(_parent(option.log) for option in self if values[option.name] != option.default)}
@@ -347,7 +349,7 @@ class Schema(Generic[SettingsT]):
 
 
 def _parent(path: str) -> str:
-    """Return the nested message in a path, such as `depth` for `depth.max_age`, or "" for a top-level field."""
+    """Return the parent of a dotted field path, such as "a" for "a.b", or "" for a top-level field."""
     return path.rpartition(".")[0]
 
 

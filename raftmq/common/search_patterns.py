@@ -178,7 +178,9 @@ class _Compiler(TopicPattern):
     def _undecided(
         self, conditions: Iterable[tuple[int, _States]], position: _Position, ends: bool
     ) -> _Conditions | None:
-        """Return the lookaheads that depend on later bytes, or None if one has failed."""
+        """Evaluate the pending lookahead assertions, and return those that need more input, or None if one has
+        failed.
+        """
         left = set()
         for state, states in conditions:
             look, reached = self._lookarounds[state], self._reached(states, position, ends)

@@ -68,7 +68,9 @@ def secret_of(seed: bytes, key_id: str, user: str) -> str:
 
 
 def seeds_in(text: bytes) -> dict[str, bytes]:
-    """Return the seeds of a file in order, keyed by names that reveal nothing about them. Other lines are ignored."""
+    """Parse the file of seeds, the random values from which access key secrets are derived. Return the seeds in order,
+    keyed by names that reveal nothing about them. Other lines are ignored.
+    """
     found = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
     return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in found}
 
@@ -96,7 +98,9 @@ class Seeds:
         return self._seeds
 
     async def for_new_keys(self) -> tuple[str, bytes]:
-        """Return the name and the value of the seed for new keys. Raises PreconditionFailed."""
+        """Return the name and value of the seed (a random master secret) from which the secrets of new access keys are
+        derived. Raises PreconditionFailed if the node has no seed.
+        """
         if self._file is None:
             raise PreconditionFailed(
                 "this cluster has no 'tls:' section, so it accepts any access key and does not issue its own"

@@ -46,8 +46,8 @@ class Caller:
 
     @classmethod
     def let_in(cls, name: str) -> Caller:
-        """Return the caller for a trusted certificate with the common name `name`, or for a user that another node has
-        admitted.
+        """Return the caller identity for `name`, which is the common name of a trusted certificate or a user that
+        another node has authenticated. An invalid user name gives `UNNAMED`.
         """
         return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name)
 

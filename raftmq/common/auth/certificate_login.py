@@ -31,8 +31,8 @@ _NO_MATCH = "the certificate is not signed by an authority that the cluster trus
 
 
 def make_assertion(pems: Pems, challenge: str) -> bytes:
-    """Sign `challenge` with the certificate and key in `pems`. Raises Unauthenticated if the key type is
-    unsupported.
+    """Create a login assertion: a JSON Web Token with the server's `challenge`, signed with the certificate and key in
+    `pems`. Raises Unauthenticated if the key type is unsupported.
     """
     key = serialization.load_pem_private_key(pems.key, None)
     chain = [x509.load_pem_x509_certificate(pem) for label, pem in blocks(pems.certificate) if label == "CERTIFICATE"]

@@ -34,7 +34,7 @@ class _Allowance:
         """The failures that still count against each allowance, and when they were last updated."""
 
     def wait_s(self, key: Hashable, now: float) -> float:
-        """Return the seconds until another failure is allowed, or 0 if it is allowed now."""
+        """Return the seconds until the rate limit allows another failed login for `key`, or 0 if it allows one now."""
         return max(0.0, (self._left_over(key, now) - self._at_once + 1) / self._per_s)
 
     def spend(self, key: Hashable, now: float) -> None:

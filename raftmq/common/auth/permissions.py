@@ -63,8 +63,8 @@ class Permissions:
         return known
 
     def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
-        """Return whether `caller` was recently allowed to describe the resource. If so, reporting that it has lost
-        access reveals nothing new.
+        """Return whether `caller` was recently allowed to describe the resource. If so, an access-denied error does not
+        reveal the resource's existence, since the caller already knows of it.
         """
         return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
 

@@ -38,8 +38,10 @@ class ProducerOwners:
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
     async def own(self, caller: Caller, first: int) -> int:
-        """Return `first`, the start of a range of producer ids, with the owner mark of `caller` in its high bits. If
-        the cluster version is too old to have a secret, no mark is added. Raises the errors of
+        """Bind a range of producer ids to `caller`, by setting the high bits of its first id (`first`) to a tag derived
+        from the user name and the cluster secret, and return that id.
+
+        If the cluster version is too old to have a secret, `first` is returned unchanged. Raises the errors of
         ``Controller.ensure_secret``.
         """
         if not self._secret():

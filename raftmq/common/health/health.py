@@ -93,14 +93,18 @@ class Snapshot:
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
-        """The processes of each host, by the id of its main process, which comes first."""
+        """The nodes grouped by host. Each list is keyed by the node id of the host's main process, which comes
+        first.
+        """
         hosts: dict[int, list[ClusterNodeDescription]] = {}
         for node in sorted(self.cluster.nodes, key=lambda node: node.info.node_id):
             hosts.setdefault(node.info.parent_node_id or node.info.node_id, []).append(node)
         return hosts
 
     def name_hosts(self, nodes: Sequence[int]) -> str:
-        """Name `nodes` like ``name_nodes``, but name a host only once if all of its processes are among them."""
+        """Format node ids for a message, such as "nodes 1, 2". If all processes of a host are included, list the host
+        once.
+        """
         labels = {node: str(node) for node in nodes}
         for host, processes in self.hosts.items():
             ids = [process.info.node_id for process in processes]

@@ -93,7 +93,7 @@ def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
 
 
 def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
-    """Return the leadership report with the highest term among those in which a node names itself as the leader.
+    """Choose a Raft group's leader from the nodes' reports: the highest-term report in which a node names itself.
 
     If the leader did not respond, the claim of a node that receives its messages counts as well.
     """

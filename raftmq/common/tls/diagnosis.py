@@ -152,7 +152,9 @@ async def needs_plain_text(address: str) -> bool:
 
 
 async def _first_byte(address: str, question: bytes) -> bytes:
-    """Return the first byte of the response, or b"" if the connection was closed without one."""
+    """Send `question` to `address`, and return the first byte of the response, or b"" if the peer closed
+    without one.
+    """
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
     try:

@@ -131,7 +131,8 @@ class MarkEmpty:
 
 @frozen
 class ExpireGroup:
-    """Deletes a group and its offsets if it has been empty since `resting_since` and has no commit after `as_of`.
+    """Deletes an expired consumer group and its offsets, provided that it has been empty since `resting_since` and has
+    had no offset commit after `as_of`.
 
     Both times are log ticks.
     """

@@ -145,7 +145,8 @@ class ConsumerGroup:
     # -- members ---------------------------------------------------------------------------------------------------
 
     def join(self, member: Member, assignor: Assignor | None, facts: Iterable[TopicMetadata]) -> None:
-        """Add `member`, or update the topics or settings of an existing one. If `assignor` is None, it is unchanged.
+        """Add `member` to the group, or update an existing member's topics or settings. If `assignor` is None, the
+        group keeps its current assignor.
 
         A member with an instance id replaces the member that has the same one. Raises PreconditionFailed if the group
         is full, or has members that use Kafka's protocol.
@@ -428,8 +429,8 @@ class ConsumerGroup:
         self.resting_since = self.resting_since or max(1, log_tick)
 
     def expect_forgotten(self, resting_since: int, as_of: int) -> None:
-        """Raise GroupNotEmpty or PreconditionFailed unless the group has been empty since `resting_since`, with no
-        commit after `as_of`.
+        """Check that the consumer group may be expired: it has been empty since `resting_since`, and has had no offset
+        commit after `as_of`. Raises GroupNotEmpty or PreconditionFailed otherwise.
         """
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
@@ -443,7 +444,9 @@ class ConsumerGroup:
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """Raise GroupNotEmpty unless the group has no members, or its generation is still `unread_in`."""
+        """Raise GroupNotEmpty if the group has members and its membership or subscriptions have changed since the group
+        generation `unread_in`.
+        """
         if unread_in != self.generation:
             self.expect_empty()
 

@@ -212,7 +212,9 @@ class GroupsMachine(StateMachine):
         return group is not None and bool(group.pending.of(producer_id))
 
     def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
-        """Record a producer's activity. `number` is that of the transaction marker in the entry, if any."""
+        """Record that a transactional producer was active in the consumer group `name`. `number` is the sequence number
+        of the entry's commit or abort marker, if it has one.
+        """
         known = self.producers.pop((name, producer_id), None)
         last_end = known.last_end if known is not None and known.epoch == epoch else 0
         self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)

@@ -127,7 +127,9 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
 
 
 def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
-    """Add the nodes that ``#`` reaches by matching zero words. Dicts are used because sets have no stable order."""
+    """Add the trie nodes that the ``#`` wildcard reaches by matching zero words. `places` is a dict because a set has
+    no stable order.
+    """
     waiting = list(places)
     while waiting:
         behind = waiting.pop().next.get(ANY_NUMBER)

@@ -21,7 +21,9 @@ class AppliedPolicy:
 
 @frozen
 class PolicyApplied:
-    """Other policies now apply to a topic or, if `exchange` is set, to an exchange. None means that none does."""
+    """An event that changes which policies apply to a topic or, if `exchange` is set, to an exchange. `policy` is None
+    if no policy applies any more.
+    """
 
     topic_id: int
     exchange: str

@@ -207,7 +207,8 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
 
 
 def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
-    """Return the events `decided`, preceded by an event that raises the cluster version if they need a newer version.
+    """Check that the cluster version supports the events `decided`, and return them. In a new cluster, an event that
+    raises the version is prepended if they need one.
 
     `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
@@ -237,8 +238,11 @@ def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
 
 
 def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) -> list[Event]:
-    """Raise the cluster version to `version`. Returns no events if the cluster uses it already. Raises the errors of
-    ``allowed``."""
+    """Return the event that raises the cluster version to `version`, or no events if the cluster has reached it.
+
+    Raises ClusterTooOld if a node does not support that version, and NotReady if a member has not reported its version
+    yet.
+    """
     if version <= image.cluster_version:
         return []
     too_old = [node for node, known in sorted(image.nodes.items()) if known.max_cluster_version < version]
@@ -272,7 +276,8 @@ class Hold:
 def hold(
     image: MetadataImage, members: Iterable[ReplicaId], windows: Mapping[NodeId, int], elapsed_ms: int
 ) -> Hold | None:
-    """Return why the cluster version is being held back, or None if it may rise or has no newer version to rise to.
+    """Return why the automatic upgrade of the cluster version is postponed, or None if the version may be raised now or
+    there is no newer one.
 
     `windows` has each node's configured downgrade window: the milliseconds for which the version is kept after all
     nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have

@@ -148,13 +148,13 @@ def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
 
 
 def _fields_of(event: Event) -> dict[str, Any]:
-    """Return the fields of `event`, for building the metadata record that has the same fields and more."""
+    """Return the fields of `event` as keyword arguments, for building the corresponding metadata record."""
     return {field.name: getattr(event, field.name) for field in fields(event)}
 
 
 @frozen
 class Load:
-    """How many replicas a node holds already."""
+    """The number of replicas and preferred leaderships that are already assigned to a node."""
 
     replicas: int = 0
     leaders: int = 0
@@ -242,7 +242,9 @@ class MetadataImage:
         return topic, topic.partitions[found[1]]
 
     def grown_since(self, before: MetadataImage) -> list[GroupId]:
-        """Return the Raft groups of the partitions in the older image `before` whose topics have since grown."""
+        """Find the topics that gained partitions since the older metadata `before`, and return the Raft group ids of
+        the partitions that they already had.
+        """
         return [
             partition.group
             for old, topic in differences(before.topics, self.topics)
@@ -281,7 +283,9 @@ class MetadataImage:
         }
 
     def admits(self, replica: ReplicaId) -> bool:
-        """Whether the disk belongs to a node of the cluster, or to a node that is being added."""
+        """Return whether `replica`, a node id and disk id, belongs to a cluster member or to a node that is being
+        added.
+        """
         known = self.nodes.get(replica.node)
         return (known is not None and known.id == replica) or any(
             operation.kind is OperationKind.ADD_NODE and operation.replica == replica for operation in self.running()
@@ -382,7 +386,7 @@ class MetadataImage:
         )
 
     def digest(self) -> str:
-        """Return a digest of the image as 32 hexadecimal digits.
+        """Return a hash of the cluster metadata as 32 hexadecimal digits.
 
         Nodes that run the same release compute the same digest for equal images.
         """

@@ -187,7 +187,7 @@ def repair_host(
 def repair_node(
     image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int
 ) -> list[OperationStarted]:
-    """Start repairing a node by replacing its earlier disks with the one that it now reports (`answered`).
+    """Start repairing a node whose disk was replaced, by moving its lost replicas to the new disk (`answered`).
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
@@ -298,7 +298,7 @@ def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
 
 
 def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
-    """Yield the moves that an operation on a node has yet to begin.
+    """Yield the replica moves that a node drain or repair has not started yet.
 
     Each choice of a target counts the moves before it. A partition that no live node can take is skipped, so it does
     not delay the others.
@@ -327,7 +327,7 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
 
 
 def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions with a replica that the operation still has to move, sorted by group.
+    """Return the partitions that a drain, repair or replica move still has to move a replica of, sorted by Raft group.
 
     They include partitions with a replica that another operation is moving to the node that this operation empties.
     That replica is moved again after it has arrived.
@@ -354,8 +354,9 @@ def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
 
 
 def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
-    """Describe for the user how many replicas a cancelled operation had moved, and which command continues or reverts
-    it. Empty for operations that need no explanation."""
+    """Return a message for the user about a cancelled cluster operation: how many replicas it had moved, and which
+    command continues or reverts it. The message is empty if the operation needs no explanation.
+    """
     node, moves, there = operation.node, operation.moves, len(left(image, operation))
     gone = max(0, moves - there)
     if operation.kind is OperationKind.REPAIR_NODE:
@@ -493,7 +494,11 @@ def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
 
 
 def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
-    """Whether ``substitute`` would find a node. Cheaper: a node may hold thousands of replicas that none can take."""
+    """Return whether any of `target_hosts` can take the partition's replica from `source`.
+
+    This is cheaper than calling ``substitute``, which matters because a node may hold thousands of replicas that no
+    other node can take.
+    """
     return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
 
 
@@ -589,7 +594,8 @@ def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Col
 
 
 def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
-    """Reassign a partition that lost disks to its surviving replicas and to vacant placeholders.
+    """Return the event that reassigns a partition after disk loss. The surviving replicas (`left`) stay, and each lost
+    one becomes a placeholder without a disk.
 
     This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
     not.

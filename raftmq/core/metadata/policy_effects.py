@@ -42,7 +42,8 @@ def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
 
 
 def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy | None:
-    """Return the policies that should apply to a topic's queue groups. A topic without any is not a queue.
+    """Return the policies that should apply to a topic's queue groups, or None if none do. A topic without queue groups
+    is not a queue, and gets no policy.
 
     ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes. A mirrored topic gets no
     policy until it is promoted, because a policy could remove messages that the source still holds.
@@ -71,7 +72,9 @@ def _policy_of_exchange(image: MetadataImage, exchange: ExchangeRecord) -> Appli
 
 
 def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterable[str] = ()) -> list[Event]:
-    """Return the events that these topics and exchanges still need. Names that do not exist are skipped."""
+    """Return the events that bring these topics and exchanges in line with the current policies. Names that do not
+    exist are skipped.
+    """
     events: list[Event] = []
     for topic in filter(None, map(image.topics.get, topics)):
         if (policy := policy_of_topic(image, topic)) != topic.policy:
@@ -92,7 +95,9 @@ def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterabl
 
 
 def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:
-    """Return the events that must follow `decided`, which turned `before` into `after`, in the same log entry."""
+    """Return the events that apply policies to the queues and exchanges that the events `decided` changed. They belong
+    in the same log entry. `before` and `after` are the metadata before and after `decided`.
+    """
     if not after.policies:
         return []
     topic_ids: dict[int, None] = {}

@@ -95,7 +95,7 @@ def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wa
 
 
 def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[QueueGroupRecord]:
-    """Return the topic's queue groups except that of `protocol`."""
+    """Return the topic's queue groups, except the group that the clients of `protocol` (AMQP or SQS) consume from."""
     return [group for group in image.queue_groups_of(topic.topic_id) if group.name != protocol]
 
 
@@ -103,7 +103,9 @@ def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> lis
 
 
 def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
-    """Return the groups whose backlog can reject a publish. ``apply_shared_limits`` narrows them for a partition."""
+    """Return the queue groups whose backlog must be checked before a publish is accepted. ``apply_shared_limits``
+    adjusts the result for each partition.
+    """
     limited = [group for group in groups if group.settings.depth.holds_back]
     if any(group.name in PROTOCOL_GROUPS for group in limited):
         limited += [group for group in groups if group.name in PROTOCOL_GROUPS and group not in limited]
@@ -113,7 +115,8 @@ def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord
 def apply_shared_limits(
     groups: Sequence[QueueGroupRecord], is_idle_behind: Callable[[QueueGroupRecord, QueueGroupRecord], bool]
 ) -> Sequence[QueueGroupRecord]:
-    """Apply the limit of a protocol without consumers to the backlog of the protocol that does consume the queue.
+    """For a queue that AMQP and SQS share, check the backlog limit of the protocol without consumers against the
+    backlog of the protocol that does consume the queue.
 
     Otherwise a queue whose consumers have moved to another protocol would reject its publishers forever.
     `is_idle_behind` returns whether the first group has no message in flight, and a longer backlog than the second.

@@ -152,7 +152,7 @@ class Users:
         return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
 
     def content(self) -> tuple[object, ...]:
-        """Return all user state, for the digest of the image."""
+        """Return all user state as a tuple, to be included in the hash of the cluster metadata."""
         keys = [
             (verifier.salt, verifier.stored_key, verifier.server_key)
             for _, user in sorted(self.by_name.items())

@@ -69,8 +69,8 @@ class TickCommand:
 
 @frozen
 class TrimCommand:
-    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may be
-    deleted.
+    """Removes old records from the log. Records before `log_start_offset` become unreadable, and Raft entries before
+    `raft_start` may be deleted.
     """
 
     log_start_offset: Offset
@@ -114,7 +114,9 @@ class CompactCommand:
 
 @frozen
 class FenceMirrorCommand:
-    """Makes the partition reject mirrored batches from this entry on. See ``partition.mirror``."""
+    """Stops mirroring into the partition: from this entry on, batches copied from the source cluster are rejected. See
+    ``partition.mirror``.
+    """
 
 
 PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | FenceMirrorCommand | QueueCommand

@@ -47,7 +47,8 @@ POINTS_MAX = 16
 def accepted(
     present: CompactCommand | None, asked: CompactCommand, most: Offset, last: LogIndex
 ) -> CompactCommand | None:
-    """Return the compaction target that is in effect after the requested target `asked` is applied.
+    """Return the new log compaction target: `asked` if it is within bounds and does not move backwards, and otherwise
+    the current target, `present`.
 
     `last` is the index of the entry, and `most` is the highest offset allowed. The result is the same on every replica.
     """
@@ -77,7 +78,8 @@ def following(
 
 
 def old_deletions(target: CompactCommand, wall_ms: int, retention_ms: int, restored_ms: int = 0) -> Offset:
-    """Return the offset before which tombstones have been readable for `retention_ms`, as of `wall_ms`.
+    """Return the offset before which log compaction may remove tombstones, because they have been readable for
+    `retention_ms` as of `wall_ms`.
 
     `restored_ms` is when the cluster was restored from a backup. Time before that does not count.
     """

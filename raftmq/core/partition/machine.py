@@ -322,7 +322,9 @@ class PartitionMachine(StateMachine):
         self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
 
     def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
-        """Return the queue settlements, such as acks, that are stored in a batch's entry. The leader validated them."""
+        """Decode and validate the queue acknowledgements and other settlements that are stored with a record batch.
+        Raises PoisonEntry if they are invalid, since the leader has already validated them.
+        """
         try:
             settles = read_settles(entry.inline)
         except ValueError as error:
@@ -448,7 +450,9 @@ class PartitionMachine(StateMachine):
         return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
 
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
-        """Advance the log start, but not past the committed end or what a queue group or open transaction needs."""
+        """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
+        or a record that a queue group or an open transaction still needs.
+        """
         asked, stable = min(offset, self.next_offset), self.last_stable_offset
         wanted = max(self.log_start_offset, min(asked, stable))
         start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted

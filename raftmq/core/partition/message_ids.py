@@ -165,12 +165,16 @@ class MessageIdTable:
         return None if known is None else same_batch(known, batch)
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """Return the first batch with this id, if it is in the window at `log_tick`."""
+        """Return the first batch with this message id, or None if there is none in the deduplication window at
+        `log_tick`.
+        """
         known = self._batches.get(message_id)
         return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
 
     def is_purged(self, batch: NamedBatch) -> bool:
-        """Return whether `batch` is a per-record id that no longer counts for deduplication because of a purge."""
+        """Return whether this deduplication entry belongs to a single record that was purged from its queue, so that
+        its id may be used again.
+        """
         return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
 
     def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:

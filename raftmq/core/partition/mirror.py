@@ -30,7 +30,9 @@ class MirrorState:
     is_fenced: bool = False
 
     def accepts(self, base_offset: Offset) -> bool:
-        """Return whether a mirrored batch may be appended to a partition that ends at `base_offset`."""
+        """Return whether a batch mirrored from another cluster may be appended at `base_offset`. Mirroring must not
+        have been stopped, and the batch must continue where the mirror left off.
+        """
         return not self.is_fenced and base_offset == self.end_offset
 
 

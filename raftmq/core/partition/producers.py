@@ -276,7 +276,9 @@ def advance(state: ProducerState | None, batch: SentBatch, placement: LogPositio
 
 
 def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
-    """Return the producer's batches and last marker number, which are valid for one epoch only."""
+    """Return the producer's recent batches and the number of its last transaction marker. Both are reset if the
+    producer's epoch is not `epoch`.
+    """
     return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
 
 
@@ -295,7 +297,7 @@ def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log
 
 
 def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
-    """Return the state after the producer's transaction ends and leaves the producer in `epoch`."""
+    """Return the producer's state after its transaction commits or aborts. `epoch` is its epoch from then on."""
     batches, last_end = _of_epoch(state, epoch)
     return ProducerState(epoch, log_tick, batches, None, number or last_end)
 
@@ -370,7 +372,9 @@ class ProducerTable:
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """Decide whether to append `batch` (see `decide`). `log_tick` is that of the entry that will carry it."""
+        """Decide whether `batch` is new or a duplicate, from its producer's epoch and sequence numbers. `log_tick` is
+        the log time of the entry that will carry the batch. Raises the errors of the module-level ``decide``.
+        """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def put(self, producer_id: ProducerId, state: ProducerState) -> None:

@@ -249,8 +249,8 @@ class Core:
 
     @property
     def election_timeout(self) -> int:
-        """The election timeout in effect: the configured one, or the caller's adaptive one for the leader or a
-        majority.
+        """The election timeout in effect. It is the configured timeout, raised to the adaptive timeout that the caller
+        reports for the leader or for a majority of the voters.
 
         See ``RaftConfig``.
         """
@@ -421,7 +421,8 @@ class RoleBehaviour:
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return the replicas whose liveness is all that this role's timer checks, or [] if the timer has other work.
+        """If this role's timer only checks that other replicas are alive, return those replicas, so that the caller can
+        skip the timer while it hears from them. Otherwise return [].
 
         The host has heard from each at `since` or later. As long as it hears from all of them within every election
         timeout, ``tick`` would do nothing.

@@ -65,7 +65,8 @@ class ForcedReconfiguration:
     _core: Core
 
     def stand_back(self, term: Term, now: Tick) -> None:
-        """Prepare for a forced recovery (step 1) by entering `term` as a suspect follower, which does not vote.
+        """Prepare for a forced recovery from quorum loss (step 1). The replica enters `term` as a follower that is
+        marked as possibly missing entries (suspect), so it does not vote.
 
         Raises MembershipRefused if this replica's term is already `term` or higher.
         """

@@ -62,7 +62,9 @@ class ReadRounds:
         return self.newest
 
     def confirm(self, number: int) -> list[ReadGrant]:
-        """Return the reads that are granted now that a quorum has answered round `number` or a later one."""
+        """Return the linearizable reads that are confirmed now that a quorum has answered heartbeat round `number` or a
+        later one.
+        """
         granted: list[ReadGrant] = []
         while self._rounds and self._rounds[0].number <= number:
             done = self._rounds.popleft()
@@ -240,7 +242,9 @@ class Leader(RoleBehaviour):
         self._hand_over()
 
     def _hand_over(self) -> None:
-        """Send TimeoutNow once the target holds the whole log. It would lose the election before that."""
+        """Send TimeoutNow to the target of a leadership transfer once it has the whole log. Before that, the target
+        would lose the election.
+        """
         core, target = self.core, self.transfer_target
         if target is not None and self.match_index(target) == core.log.last:
             core.send_now(TimeoutNow(core.me, target, core.term))

@@ -166,11 +166,13 @@ class Durability:
 
     @property
     def in_flight(self) -> int:
-        """The number of distinct persistence marks whose disk writes have not been reported as complete yet."""
+        """The number of disk writes that have not been reported as complete. Consecutive writes with the same term and
+        last index count once.
+        """
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
-        """Record that a Ready was issued with this persistence mark."""
+        """Record that a disk write (a Ready) was issued in `term`, with `last` as the last index of the log."""
         newest = self._in_flight[-1] if self._in_flight else None
         if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
             newest.count += 1
@@ -178,7 +180,7 @@ class Durability:
             self._in_flight.append(_Mark(term, last, last))
 
     def withdraw(self) -> None:
-        """Withdraw the most recent mark, which the host will not report as persisted."""
+        """Stop tracking the most recently issued disk write, because the caller will not report its completion."""
         newest = self._in_flight[-1]
         newest.count -= 1
         if newest.count == 0:
@@ -194,7 +196,8 @@ class Durability:
             mark.durable_to = min(mark.durable_to, kept)
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
-        """Record that the disk write with this persistence mark has completed, and return whether it was in flight.
+        """Record that the disk write identified by `term` and the last log `index` (its persistence mark) has
+        completed, and return whether it was in flight.
 
         If several marks in flight are equal, the oldest one is matched.
         """

@@ -269,7 +269,8 @@ class RaftNode(ForcedReconfiguration):
         self._leader().expect_room(size)
 
     def change_membership(self, target: Membership) -> LogIndex:
-        """Propose a new configuration. Needs a committed entry of this term and no change in progress.
+        """Propose a new Raft configuration. The leader must have committed an entry in its term, and no other
+        membership change may be in progress.
 
         If more than one voter changes or a voter is replaced, this uses joint consensus, and the leader proposes the
         second half automatically when the first commits. Raises NotLeader, MembershipRefused.
@@ -277,7 +278,8 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().change_membership(target)
 
     def transfer_leadership(self, target: ReplicaId, now: Tick) -> None:
-        """Stop proposals, bring `target` up to date, tell it to campaign; give up after one election timeout.
+        """Transfer leadership to `target`: stop accepting proposals, bring it up to date, and tell it to campaign. The
+        transfer is abandoned after one election timeout.
 
         Raises NotLeader, or TransferRefused if the target is unknown, a learner, suspect or this replica.
         """
@@ -285,7 +287,9 @@ class RaftNode(ForcedReconfiguration):
         self._leader().transfer_leadership(target)
 
     def read_index(self, request_id: int, now: Tick) -> None:
-        """Ask for a linearizable read; answered in ``Ready.reads`` or ``Ready.reads_failed``. Raises NotLeader."""
+        """Request a linearizable read. The result appears in ``Ready.reads`` or ``Ready.reads_failed``. Raises
+        NotLeader.
+        """
         self._core.advance_clock(now)
         self._leader().read_index(request_id)
 
@@ -297,7 +301,7 @@ class RaftNode(ForcedReconfiguration):
             core.roles.pre_campaign()
 
     def leader_lost(self, now: Tick, turn: int = 0) -> None:
-        """Report that the host has proof that the leader's process is gone.
+        """Report that the leader's process is known to be dead, so that an election starts without the full timeout.
 
         The remaining voters campaign one after another. `turn` decides which goes first, and must be the same for all
         replicas of the group.
@@ -317,7 +321,8 @@ class RaftNode(ForcedReconfiguration):
             self._core.role.member_restarted(member, is_new_process)
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """Report that every Ready up to the one with this mark is durable.
+        """Report that the disk writes of every Ready are durable, up to the Ready with this `term` and last log `index`
+        (its persistence mark).
 
         Call this at most once per Ready, in order, because equal marks are matched to the oldest Ready. Late or stale
         marks are ignored.
@@ -422,11 +427,13 @@ class RaftNode(ForcedReconfiguration):
         return role.replication.next_append(target, bare) if isinstance(role, Leader) else None
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """Build the AppendEntries for `order` and record it as sent. `entries` is its range or a non-empty prefix."""
+        """Build the AppendEntries message that ``next_append`` described in `order`, and record it as sent. `entries`
+        are the requested log entries, or a non-empty prefix of them.
+        """
         return self._leader().replication.sent(order, entries)
 
     def common_append(self) -> AppendOrder | None:
-        """Return the one order that ``next_append`` would give for every other member, or None if they differ.
+        """Return the range of entries to send next if it is the same for all followers, or None if they differ.
 
         There is one while all members keep up and new entries are due. Its ``target`` is this replica. The host may
         fill it completely and call ``sent_to_all``, instead of serving each of the ``append_targets``.
@@ -439,8 +446,8 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().replication.members
 
     def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
-        """Build each member's AppendEntries for a ``common_append`` and record them as sent. `size` is that of all
-        `entries`.
+        """Build one AppendEntries message per follower for the result of ``common_append``, and record them as sent.
+        `size` is the total size of `entries` in bytes.
         """
         leader = self._leader()
         leader.has_appends = False
@@ -451,7 +458,8 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return the replicas whose liveness is all that the next timer checks, or [] if the timer has other work.
+        """If the next timer only checks that other replicas are alive, return those replicas, so that the caller can
+        skip the timer while it hears from them. Otherwise return [].
 
         All of them have a ``last_contact`` of `since` or later. As long as that contact stays more recent than one
         election timeout, ``tick`` is not needed before the next input.
@@ -523,8 +531,8 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def led_until(self) -> Tick:
-        """The last tick at which the previous leader is known to have led. A new leader continues the log's clock from
-        it.
+        """The last tick at which the previous leader is known to have been in office. A new leader uses it to continue
+        the elapsed-time clock that is stored in log entries.
         """
         return self._core.led_until
 

@@ -409,7 +409,9 @@ class ProgressTracker:
         )
 
     def common_append(self) -> AppendOrder | None:
-        """Return the order that ``next_append`` would give each member, if all are pipelining from the same entry."""
+        """Return the range of entries to send next if all followers are pipelining from the same entry, or else
+        None.
+        """
         core, first = self._core, None
         for progress in self._progress.values():
             if first not in (None, progress.next_index) or not progress.is_pipelining:
@@ -447,8 +449,8 @@ class ProgressTracker:
         return is_due
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """Build the AppendEntries for `order` and record it as sent. `entries` is the order's range or a prefix of
-        it.
+        """Build the AppendEntries message that ``next_append`` described in `order`, and record it as sent. `entries`
+        are the requested log entries, or a prefix of them.
         """
         core, progress = self._core, self._progress[order.target]
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"

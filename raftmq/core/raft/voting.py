@@ -53,8 +53,8 @@ def _answer_pre_vote(core: Core, request: RequestVote) -> None:
 
 
 def _goes_first(rival: RequestVote, core: Core) -> bool:
-    """Return whether this replica must yield its pre-vote to `rival`, which has a later term, a longer log, or else the
-    lower id.
+    """Return whether this replica must abandon its own pre-vote in favour of the candidate `rival`. The later term
+    wins, then the more up-to-date log, then the lower replica id.
 
     If message latency is close to the spread of the timers, all voters start a pre-vote at once. All would win it, vote
     for themselves, and repeat that a timeout later. With this rule, only one of the voters that hear each other

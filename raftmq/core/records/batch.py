@@ -221,7 +221,8 @@ def check_batch(
     field: str = "batch",
     transaction: types_pb2.Transaction | None = None,
 ) -> CheckedBatch:
-    """Validate `batch`, which belongs to `transaction`, and return what goes into the log.
+    """Validate a producer's record batch, and return it in the form that is appended to the log. `transaction` is the
+    transaction that the batch belongs to, if any.
 
     `max_batch_bytes` bounds header and payload together; for a Kafka batch it bounds the declared length. Raises
     InvalidArgument, CorruptBatch or MessageTooLarge, with the path of the offending field under `field`, and
@@ -289,7 +290,9 @@ def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> C
 
 
 def message_id_of(header: types_pb2.BatchHeader) -> str:
-    """Return the id under which a partition remembers the batch, or "" if it has none."""
+    """Return the batch's deduplication id, or "" if it has none. In a transaction, the id includes the producer id and
+    epoch.
+    """
     if header.message_id and header.flags & FLAG_TRANSACTIONAL:
         return f"{header.producer_id}.{header.producer_epoch}.{header.message_id}"
     return header.message_id

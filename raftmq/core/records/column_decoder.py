@@ -25,7 +25,9 @@ Header = tuple[str, bytes]
 
 
 class Columns(NamedTuple):
-    """The fields of a batch's records, as parallel columns. Some iterate forever, so stop when `offset_deltas` ends."""
+    """The fields of a batch's records, as parallel columns. Some columns are infinite iterators, so use `offset_deltas`
+    for the number of records.
+    """
 
     offset_deltas: Sequence[int]
     """Distances from the offset of the batch."""

@@ -59,7 +59,9 @@ def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
 
 
 def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> None:
-    """Check the frame's header. Raises as `check_frame` does."""
+    """Check the codec and the uncompressed size, and that the compressed frame's header declares the same size, if any.
+    Raises InvalidArgument for an unsupported codec or size, and CorruptBatch for a bad frame header.
+    """
     if codec not in _KNOWN:
         raise InvalidArgument(
             f"{codec_name(codec)} is not a supported compression format", field=f"{field}.header.codec"

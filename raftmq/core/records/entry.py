@@ -148,7 +148,9 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """Return whether `entry` continues the hash chain of a log whose last chain hash is `previous_chain`."""
+    """Return whether the running checksum of the log in `entry` follows from `previous_chain`, that of the entry
+    before.
+    """
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 

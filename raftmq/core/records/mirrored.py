@@ -43,7 +43,8 @@ class MirroredBatch(CheckedBatch):
 def check_mirrored(
     batch: types_pb2.RecordBatch | None, span: int, source_end_offset: int, max_batch_bytes: int
 ) -> MirroredBatch:
-    """Validate a batch that covers `span` offsets, and return what goes into the log. None stands for a gap.
+    """Validate a batch that is mirrored from another cluster and covers `span` offsets, and return the form that is
+    appended to the log. A `batch` of None stands for offsets without records.
 
     Raises the errors of ``check_batch``. A sparse batch is decompressed and checked, because log compaction stores each
     record under the offset that the batch claims for it.

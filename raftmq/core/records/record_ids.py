@@ -49,7 +49,9 @@ def named_batch(
 
 
 def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
-    """Return a batch with only the records and ids at the ascending `positions` of a ``named_batch``."""
+    """Return a batch with only the records at the ascending `positions` of `batch`, and their deduplication ids.
+    `batch` must have been built by ``named_batch``.
+    """
     if len(positions) == batch.count:
         return batch
     records = types_pb2.RecordSet.FromString(batch.payload).records

@@ -51,7 +51,7 @@ class CorruptSegment(ValueError):
 
 @frozen
 class SegmentRow:
-    """The stored summary of a compacted segment: its offset bounds, record count, size and digest.
+    """The stored summary of a compacted segment: its offset bounds, record count, size and content checksum.
 
     Its content is a function of the log and of the first three fields, which only grow.
     """
@@ -92,7 +92,9 @@ class SegmentRow:
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
     def changed(self, records: int, size: int, digest: int) -> SegmentRow:
-        """Return the summary with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
+        """Return a copy of the segment summary with these changes added to its record count, size and checksum. Raises
+        CorruptSegment if more is removed than the segment has.
+        """
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
             raise CorruptSegment(

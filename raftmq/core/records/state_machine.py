@@ -108,7 +108,7 @@ class StateMachine:
 
     @property
     def whole_from(self) -> Offset:
-        """The offset from which no record is missing. Earlier ones may have been trimmed or compacted away."""
+        """The offset from which the log has every record. Retention or log compaction may have removed earlier ones."""
         return self.log_start_offset
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:

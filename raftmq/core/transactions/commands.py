@@ -72,7 +72,7 @@ class Finish:
 
 @frozen
 class Forget:
-    """Expires a transactional id that has not been used after this log tick."""
+    """Expires a transactional id, unless it was used after the log time `unused_since`."""
 
     unused_since: int
 

@@ -155,7 +155,9 @@ def enlist(
     groups: Iterable[str],
     now: Moment,
 ) -> Transaction:
-    """Add partitions and groups to the open transaction. The first of them opens it."""
+    """Add partitions and consumer groups to the producer's transaction, and open the transaction if it is not
+    open yet.
+    """
     expect_user(known, producer_id, epoch)
     if known.state.is_ending:
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
@@ -173,7 +175,8 @@ def enlist(
 
 
 def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
-    """Commit or abort the transaction. `asked.epoch_after` is ignored, and `asked.number` is ``next_number`` or 0.
+    """Return the state after the commit or abort that `asked` requests. `asked.epoch_after` is ignored, and
+    `asked.number` must be the result of ``next_number`` or 0.
 
     Repeating the same end changes nothing. The opposite end is rejected, because the outcome is decided. Raises
     NotReady while the previous transaction is still ending.

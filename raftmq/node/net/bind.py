@@ -15,8 +15,9 @@ _LOOPBACK = "127.0.0.1:0"
 
 
 class Listener:
-    """The port of a gRPC server. With `clients`, it accepts plain text as well as TLS, and records which hosts use
-    it."""
+    """The listening port of a gRPC server. If `clients` is given, the port accepts plain text as well as TLS, and
+    records in `clients` the hosts that connect in plain text.
+    """
 
     def __init__(
         self,

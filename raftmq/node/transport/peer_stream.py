@@ -75,7 +75,7 @@ class Route:
         return join_address(self.host, self.port)
 
     def hello(self) -> bytes:
-        """Encode the first message of the stream."""
+        """Encode the handshake message that opens a stream to a peer."""
         message = peer_pb2.Hello(
             cluster_id=self.cluster_id,
             boot_count=self.me.boot,
@@ -117,7 +117,9 @@ class _StreamCall(OutboundCall):
 
     @property
     def is_proxied(self) -> bool:
-        """Whether a proxy terminates the TCP connection. NAT usually keeps the source port, and then does not count."""
+        """Whether a proxy terminates the TCP connection, which is assumed if the peer sees a different source port. NAT
+        usually keeps the source port, and then does not count as a proxy.
+        """
         return (self.headers or {}).get(SOURCE_PORT_METADATA, self._source_port) != self._source_port
 
     def on_message(self, message: bytes) -> None:
@@ -127,7 +129,9 @@ class _StreamCall(OutboundCall):
         self._pump()
 
     async def accepted(self) -> BootCount | None:
-        """Wait for the handshake and return the peer's boot count, or None if it rejected the stream."""
+        """Wait for the handshake, and return the peer's boot count (how often it has started), or None if it rejected
+        the stream.
+        """
         while self.status is None:
             if (boot := (self.headers or {}).get(BOOT_METADATA, "")).isdecimal():
                 if KEEPALIVE_METADATA in (self.headers or {}):
@@ -271,7 +275,9 @@ class PeerLink:
             return
 
     async def _stream(self) -> tuple[_StreamCall, BootCount] | None:
-        """Dial, and wait until the stream ends. Return it with the peer's boot count, or None if it was refused."""
+        """Connect to the peer, and wait until the stream ends. Return the stream and the peer's boot count (how often
+        it has started), or None if the connection or the handshake failed.
+        """
         route, connection = self.route, None
         pings = PINGS if route.channel is Channel.RAFT else BULK_PINGS
         try:

@@ -156,7 +156,9 @@ class PeerServer:
 
     @property
     def boots(self) -> dict[ReplicaId, BootCount]:
-        """The highest boot count that each peer's disk has reported in a handshake."""
+        """The highest boot count (number of process starts) that each peer has reported in a handshake, by node and
+        disk.
+        """
         return dict(self._boots)
 
     def join_cluster(self, cluster_id: str) -> None:
@@ -197,7 +199,9 @@ class PeerServer:
     # -- streams ---------------------------------------------------------------------------------------------------
 
     def greet(self, stream: _Stream, first: bytes) -> None:
-        """Accept `stream` as the newest stream from its node on its channel, or reject it."""
+        """Validate the handshake message `first` of an inbound stream. If it is valid, `stream` replaces the peer's
+        earlier stream on the same channel. Otherwise `stream` is rejected.
+        """
         try:
             peer, channel = self._read_hello(first, stream.connection)
         except (HelloRefused, MalformedFrame) as error:

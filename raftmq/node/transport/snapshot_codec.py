@@ -64,7 +64,9 @@ def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
 
 
 def requested(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
-    """Return the group and the first entry requested. Raises MalformedFrame."""
+    """Return the Raft group id and the first log index that a snapshot fetch requests. Raises MalformedFrame if either
+    is out of range.
+    """
     if wire.group > NUMBER_MAX or wire.from_index > NUMBER_MAX:
         raise MalformedFrame(f"group {wire.group} or index {wire.from_index} exceeds the maximum of {NUMBER_MAX}")
     return GroupId(wire.group), LogIndex(wire.from_index)

@@ -157,7 +157,9 @@ class GrpcTransport:
         self._receiver.on_peer_lost(node, boot)
 
     def on_peer_silent(self, node: NodeId) -> None:
-        """End the calls to a silent node behind a proxy. They would not fail, because the proxy answers their pings."""
+        """Abort the forwarded calls to an unresponsive node behind a proxy. They would not fail by themselves, because
+        the proxy answers the keepalive pings.
+        """
         if (peer := self._peers.get(node)) is not None:
             peer.forward.abort(f"node {node} does not answer behind its proxy")
 

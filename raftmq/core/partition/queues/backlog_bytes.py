@@ -1,4 +1,4 @@
-"""The total size of the values in a queue group's backlog, for depth limits that count only values."""
+"""Tracks the total size of the message values in a queue group's backlog, for backlog limits that count only values."""
 
 from __future__ import annotations
 

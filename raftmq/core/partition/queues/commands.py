@@ -41,7 +41,8 @@ class SettleKind(IntEnum):
 
 @frozen
 class Configure:
-    """Create the group at `start`, or at the nearest offset in the log, or change the group's settings.
+    """A command that creates a queue group, or changes the settings of an existing one. A new group starts at the
+    offset `start`, or at the nearest offset in the log.
 
     The result is Done, or Rejected(STALE) if the current settings are at least as new.
     """
@@ -53,7 +54,7 @@ class Configure:
 
 @frozen
 class Remove:
-    """Remove the group with all of its state. The result is Done."""
+    """A command that deletes a queue group with all of its state. The result is Done."""
 
     group: QueueId
 
@@ -73,7 +74,8 @@ class DeliveryOptions:
 
 @frozen
 class Enqueue:
-    """Add the records in [first, next) to the group.
+    """A command that adds the log's records at the offsets [first, next) to a queue group, so that they can be
+    delivered.
 
     The result is Done, or Rejected(STALE) if `first` is not the group's frontier or `next` is not committed.
     """
@@ -100,7 +102,9 @@ class Enqueue:
 
 @frozen
 class Grant:
-    """Lease up to `max` ready records to `worker`. The result is Granted, perhaps without records."""
+    """A command that leases up to `max` ready records to the consumer `worker`. The result is Granted, which may have
+    no records.
+    """
 
     group: QueueId
     worker: str
@@ -153,7 +157,9 @@ class Reserve:
 
 @frozen
 class Extend:
-    """Extend a lease to `lease_ms` from now, if that is later. The result is Extended or Rejected(LEASE_EXPIRED)."""
+    """A command that moves a lease's deadline to `lease_ms` from now, unless the current deadline is later. The result
+    is Extended or Rejected(LEASE_EXPIRED).
+    """
 
     group: QueueId
     lease: LeaseId
@@ -177,8 +183,10 @@ class Retime:
 
 @frozen
 class Seek:
-    """Restart the group at `offset`, or at the offset nearest to it in the log: leases end, parked records and
-    processed keys are forgotten. Settings and totals stay. The result is Sought.
+    """A command that restarts a queue group at `offset`, or at the nearest offset in the log.
+
+    All leases end, and dead letters and the idempotency keys of processed messages are forgotten. Settings and totals
+    stay. The result is Sought.
     """
 
     group: QueueId
@@ -196,7 +204,9 @@ class Resume:
 
 @frozen
 class Redrive:
-    """Deliver parked records again. Their failures and their time of expiry are forgotten. The result is Redriven."""
+    """A command that makes dead letters (parked records) deliverable again, and clears their failure counts and expiry
+    times. The result is Redriven.
+    """
 
     group: QueueId
     offsets: Sequence[int]
@@ -204,7 +214,8 @@ class Redrive:
 
 @frozen
 class Routed:
-    """Record that parked records were copied to the dead-letter topic, and close them if `remove` is set.
+    """A command that marks dead letters (parked records) as copied to the dead-letter topic. If `remove` is set, it
+    also removes them from the queue group.
 
     Records that are not parked are ignored. The result is Done.
     """
@@ -231,7 +242,7 @@ class Cancel:
 
 @frozen
 class Drop:
-    """Drop records from a group that exceeds its depth limit.
+    """A command that drops records from a queue group that exceeds its backlog limit.
 
     This affects the enqueued records before `below` and those at `offsets`, unless they are leased or delayed. The
     result is Overflowed.
@@ -256,7 +267,8 @@ class Cause(IntEnum):
 
 @frozen
 class Sweep:
-    """Remove from a queue group a limited number of the records before `below` that are neither leased nor parked.
+    """A command that removes a limited number of records before the offset `below` from a queue group, because of
+    expiry, overflow or a purge. Records that are in flight or dead-lettered (parked) stay.
 
     They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
     too if they are purged or, before DUE_RULES, if they are expired and would not be parked. The result is Swept.
@@ -274,7 +286,8 @@ class Sweep:
 
 @frozen
 class Hold:
-    """Keep a copy of a record outside the log while a queue group still needs it, so that the log can be trimmed.
+    """A command that stores a copy of a record outside the log while a queue group still needs it, so that retention
+    can delete that part of the log.
 
     The result is Done, or Rejected(NOT_NEEDED) if no group has the record open or it was trimmed already.
     """
@@ -357,7 +370,9 @@ class Done:
 
 @frozen
 class Granted:
-    """The records that a grant leased, in delivery order. If none was ready, it is empty and there is no lease."""
+    """The result of a lease request: the leased records, in delivery order. If no record was ready, it is empty and
+    there is no lease.
+    """
 
     lease: LeaseId
     """The lease id, or 0 if no record was granted."""

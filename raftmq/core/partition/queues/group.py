@@ -89,7 +89,9 @@ earlier one of its key is redriven. A seek discards all states and restarts the 
 
 
 class Now(NamedTuple):
-    """The timestamps of the entry that is being applied."""
+    """The timestamps of the log entry that is being applied, in milliseconds: the log's own elapsed time (`log_tick`)
+    and the Unix time (`wall_ms`).
+    """
 
     log_tick: int
     wall_ms: int
@@ -155,7 +157,9 @@ class QueueGroup:
 
     @property
     def ready(self) -> int:
-        """How many records could be leased if there were no drain rate and no circuit breaker."""
+        """The number of records that are ready for delivery, ignoring the delivery rate limit and the circuit
+        breaker.
+        """
         return len(self.dispatch.ready)
 
     @property
@@ -176,7 +180,7 @@ class QueueGroup:
         return self.breaker.until if self.settings.breaker_failures else 0
 
     def offsets_in(self, state: RecordState, first: int = 0) -> Iterator[int]:
-        """Iterate over the offsets of the records in an open `state`, ascending from `first`."""
+        """Iterate over the offsets of the unfinished records in `state`, in ascending order from `first`."""
         match state:
             case RecordState.READY:
                 return self.dispatch.ready.offsets(first)
@@ -197,15 +201,15 @@ class QueueGroup:
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
 
     def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
-        """Return the ready and waiting records in [first, below) in ascending order, and the delayed ones if
-        `delayed`.
+        """Iterate in ascending order over the offsets in [first, below) that are ready for delivery or wait behind an
+        earlier record of their key. Delayed records are included if `delayed` is set.
         """
         places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
         return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
 
     def scheduled_ms(self, offset: int) -> int:
-        """Return the delivery time from which a scheduled record's age counts, or 0 if it counts from the append
-        time.
+        """Return the scheduled delivery time of a record, from which its time to live is measured, or 0 if that is
+        measured from the append time.
         """
         if self.settings.rules < DUE_RULES:
             return 0
@@ -213,12 +217,14 @@ class QueueGroup:
         return due >> 1 if due and not due & 1 else self.records.first_due[offset]
 
     def is_exhausted(self, offset: int) -> bool:
-        """Return whether the record has had all the deliveries that the group allows."""
+        """Return whether the record has reached the queue group's maximum number of deliveries."""
         records, limit = self.records, self.settings.deliveries_max
         return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
 
     def value_bytes(self, below: int, *, leased: bool = False) -> int:
-        """Return the total size of the values of the ready, waiting and (`leased`) leased records before an offset."""
+        """Return the total size of the message values in the backlog before the offset `below`. Delayed and
+        dead-lettered records do not count, and records in flight count only if `leased` is set.
+        """
 
         def backlog(page: int) -> int:
             if leased:
@@ -236,7 +242,8 @@ class QueueGroup:
         return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
 
     def set_aside(self) -> Iterator[int]:
-        """Yield, in ascending order, the leased, delayed and parked records that have no copy outside the log yet.
+        """Yield, in ascending order, the offsets of the in-flight, delayed and dead-lettered records that exist only in
+        the log, and must be copied out before retention deletes them.
 
         They are found as the open records in no other state, so the cost does not depend on the number of leases.
         """
@@ -252,14 +259,18 @@ class QueueGroup:
         return self.due_walls.has_come(due >> 1, offset, now.wall_ms)
 
     def has_its_time(self, offset: int, now: Now) -> bool:
-        """Return whether the record is delayed, or will be once it is the first of its key."""
+        """Return whether the record's delivery is delayed, or will be once the earlier records with its key are
+        finished.
+        """
         if offset in self.delayed:
             return True
         was_delayed = self.records.due[offset] > 0 and offset in self.waiting
         return was_delayed and not (self.settings.rules and self.has_come(offset, now))
 
     def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
-        """Return the records before an offset that wait behind another of their key and are not due yet, ascending."""
+        """Yield, in ascending order, the offsets before `below` whose records both wait behind an earlier record with
+        the same key and have a delivery time in the future.
+        """
         for number, page in sorted(self.records.due.pages.items()):
             first = number << SHIFT
             if first >= below:
@@ -269,7 +280,9 @@ class QueueGroup:
                 yield from (at for at in timed if self.has_its_time(at, now))
 
     def grantable(self, log_tick: int, run_max: int = 1) -> int:
-        """Return the most records that a grant at `log_tick` could get, with up to `run_max` per key."""
+        """Return the maximum number of records that a consumer could lease at `log_tick`, with up to `run_max`
+        per key.
+        """
         settings = self.settings
         count = self.ready * run_max
         if count and settings.drain_per_s:
@@ -306,7 +319,9 @@ class QueueGroup:
     # -- moves -----------------------------------------------------------------------------------------------------
 
     def admit(self, offset: int, now: Now) -> None:
-        """Make a new or redriven record ready, waiting or delayed."""
+        """Queue a new or redriven record for delivery. It becomes ready, delayed, or waiting behind an earlier record
+        with the same key.
+        """
         key = self._key(offset)
         if key:
             head = self.keys.head(key)
@@ -320,7 +335,9 @@ class QueueGroup:
         self._place_idle(offset, self._key(offset), now)
 
     def defer_expiry(self, offset: int) -> bool:
-        """If a record before `expired_below` is scheduled, postpone its expiry to a later sweep and return True."""
+        """Exempt a record with a scheduled delivery time from expiry by append time, and return whether it has one.
+        Such a record expires later, by its delivery time. Call this for offsets before `expired_below`.
+        """
         if due_ms := self.scheduled_ms(offset):
             self.aging.add(due_ms, offset)
         return bool(due_ms)
@@ -365,8 +382,8 @@ class QueueGroup:
         return True
 
     def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
-        """Close a record without delivering it, or park it if the group ``parks`` such records. It must have been taken
-        out of its previous state.
+        """Discard a record without delivering it, or dead-letter (park) it if the group's settings say so for the
+        reason `how`. The caller must have removed the record from its previous state.
         """
         if self.parks(how):
             self.counters[how] += 1
@@ -556,7 +573,9 @@ def _first(one: int | None, other: int | None) -> int | None:
 
 @frozen
 class GroupCounts:
-    """The number of a group's records in each state. They add up to `frontier` - `start`."""
+    """The number of a queue group's records in each state. The counts add up to the number of offsets from the group's
+    first offset (`start`) to the next one to be enqueued (`frontier`).
+    """
 
     start: int
     frontier: int

@@ -154,7 +154,7 @@ class KeyQueues(OffsetsByHash):
         self.leased[key] = self.leased.get(key, 0) + 1
 
     def give_back(self, key: int) -> None:
-        """Record that a leased record of this key was settled, or that its lease ended."""
+        """Decrement the key's count of records in flight, after one was settled or its lease ended."""
         left = self.leased[key] - 1
         if left:
             self.leased[key] = left
@@ -186,7 +186,9 @@ class _Lanes(OffsetsByHash):
             self._order = [lane for lane in self._order if lane in self]
 
     def take(self, cursor: int) -> tuple[int, int]:
-        """Remove and return (lane, offset) of the next record after the lane `cursor`. There must be one."""
+        """Remove and return (lane, offset) of the next record in round-robin order over the fair-delivery lanes,
+        starting after the lane `cursor`. At least one record must be ready.
+        """
         at = bisect_right(self._order, cursor)
         while True:
             lane = self._order[at if at < len(self._order) else 0]
@@ -210,7 +212,9 @@ class Dispatch:
 
     @property
     def has_lanes(self) -> bool:
-        """Whether some records may be indexed by lane or priority, besides ``ready``."""
+        """Whether some ready records may also be indexed by priority or by fair-delivery lane, and not only in
+        ``ready``.
+        """
         return bool(self._lanes)
 
     def add(self, offset: int, priority: int, lane: int) -> None:
@@ -234,7 +238,9 @@ class Dispatch:
             self.ready.discard_sorted(offsets)
 
     def add_range(self, first: int, after: int) -> None:
-        """Add a range of ready records without a priority, in a group without lanes."""
+        """Mark the offsets in [first, after) as ready. The records must have no priority, and fair delivery must be
+        off.
+        """
         assert not self.is_fair
         self.ready.add_range(first, after)
 

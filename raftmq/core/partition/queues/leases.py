@@ -198,7 +198,9 @@ class Leases:
         return self._leases.get(lease_id)
 
     def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
-        """Return the lease for a delivery token, or None if it has ended, even if its records are not requeued yet."""
+        """Return the lease with this id and secret, or None if there is none. A lease past its deadline counts as gone,
+        even if its records have not been requeued yet.
+        """
         lease = self._leases.get(lease_id)
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
@@ -352,13 +354,13 @@ class Rate(NamedTuple):
 
     @property
     def record(self) -> int:
-        """The number of token bucket tokens that delivering one record costs."""
+        """The cost of delivering one record, in tokens of the rate limiter's bucket."""
         return _RECORD * self.parts
 
 
 class TokenBucket:
-    """A token bucket that limits a queue group's delivery rate. All partitions together start with one record's
-    tokens.
+    """A token bucket that limits a queue group's delivery rate in one partition. Initially, the buckets of all
+    partitions together hold enough tokens for one record.
     """
 
     __slots__ = ("tick", "tokens")

@@ -36,7 +36,7 @@ Joins = Callable[[commands.Reserve], bool]
 
 
 class Bounds(NamedTuple):
-    """The extent of the log, as of the entry that is being applied."""
+    """The start offset and the committed end offset of the log, as of the entry that is being applied."""
 
     log_start: Offset
     committed: Offset
@@ -95,7 +95,8 @@ class Queues:
         return GroupCounts.of(self.groups[queue_id])
 
     def pinned(self, below: Offset, most: int) -> list[Offset]:
-        """Return up to `most` leased, delayed or parked records below an offset that block log trimming, ascending.
+        """Return, in ascending order, up to `most` offsets before `below` that retention cannot delete from the log,
+        because their records are in flight, delayed or dead-lettered.
 
         A record that is held, which means copied outside the log, does not block trimming.
 
@@ -107,7 +108,8 @@ class Queues:
         return [Offset(offset) for offset in sorted(found)[:most]]
 
     def needed_from(self) -> Offset | None:
-        """Return the first offset that queue retention protects from trimming, or None if no group protects any.
+        """Return the first offset that must stay in the log because a queue group has not consumed it, or None if no
+        group's retention mode requires that.
 
         This concerns groups that delete on acknowledgement, or keep records until all groups have acknowledged them.
         """
@@ -131,7 +133,7 @@ class Queues:
         return Offset(min(map(self._first_idle, self.groups.values())))
 
     def known_below(self) -> Offset:
-        """Return the offset below which every group has enqueued all records.
+        """Return the offset below which every queue group has read all of the log's records into its own state.
 
         A trim for age or size stops here, because later records may be scheduled.
         """
@@ -144,7 +146,9 @@ class Queues:
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
-        """Return why these settlements would be invalid in the next entry, at `log_tick`, or "" if they are valid."""
+        """Validate acknowledgements and other settlements against the leases at `log_tick`, the time of the next log
+        entry. Return the reason if one is invalid, or "" if all are valid.
+        """
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
             group = self.groups.get(op.group)
@@ -205,7 +209,8 @@ class Queues:
         self._free()
 
     def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
-        """Prepare the queue groups for trimming the log below `wanted`, and return the offset at which it may start.
+        """Prepare the queue groups for the deletion of the records before `wanted`, and return the allowed new log
+        start.
 
         Records that were never leased are skipped, unless they are held outside the log. The result is never past a
         record that a queue needs and that is not held.
@@ -228,8 +233,8 @@ class Queues:
         return start
 
     def bound(self, wanted: Offset) -> Offset:
-        """Return how far the log can be trimmed: to `wanted`, or to an earlier record that a queue group pins in the
-        log.
+        """Return the offset up to which old records can be deleted from the log: `wanted`, or the first earlier record
+        that is in flight, delayed or dead-lettered and has no copy outside the log.
         """
         return Offset(min([wanted, *self.pinned(wanted, 1)]))
 

@@ -76,7 +76,7 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
 
 
 def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
-    """Lease ready records, as many as drain rate and circuit breaker allow."""
+    """Lease ready records to a consumer, as many as the delivery rate limit and the circuit breaker allow."""
     settings = group.settings
     run_max = op.run_max if group.is_ordered and op.run_max else 1
     count = min(op.max, group.grantable(now.log_tick, run_max))
@@ -285,7 +285,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
 
 
 def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, commit: bool) -> bool:
-    """Acknowledge the records reserved for a transaction if it committed, and otherwise release them.
+    """Acknowledge the queue records that a transaction consumed if it committed, or requeue them if it aborted.
 
     Returns whether there were any.
     """
@@ -323,7 +323,9 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
 
 
 def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
-    """Requeue a record whose delivery has ended and is counted, unless that was its last allowed delivery."""
+    """Requeue a record after an unacknowledged delivery, or dead-letter or drop it at the delivery limit. The caller
+    must already have counted that delivery.
+    """
     if group.is_exhausted(offset) and not group.settings.dead_letter_on_receive:
         return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
     group.give_back(offset, now)
@@ -434,7 +436,7 @@ def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
 
 
 def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
-    """Close or park records that exceed the group's depth limit.
+    """Discard or dead-letter (park) the records that exceed the queue group's backlog limit.
 
     Only idle records that are not scheduled are affected.
     """
@@ -444,7 +446,7 @@ def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
 
 
 def swept_max(group: QueueGroup, cause: Cause) -> int:
-    """Return the maximum number of enqueued records that one sweep removes."""
+    """Return the maximum number of enqueued records that one Sweep command (expiry, overflow or purge) removes."""
     return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
 
 
@@ -480,7 +482,8 @@ def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
 
 
 def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
-    """Return up to `most` of the oldest ready and waiting records before `below` that exceed the depth limit.
+    """Return the offsets of up to `most` of the oldest records before `below` that exceed the backlog limit. Only
+    records that are ready, or waiting behind an earlier record of their key, count.
 
     The limit is `keep` records and `keep_bytes` bytes of values, where 0 bytes means any size.
     """
@@ -496,8 +499,8 @@ def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int)
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:
-    """Close and count the ready and waiting records that trimming the log at `below` deletes, except for held
-    copies.
+    """Drop the queued records before `below` that retention is deleting from the log, and return how many there were.
+    Records that are in flight, delayed, dead-lettered or copied outside the log stay.
     """
     if not group.is_ordered and not group.dispatch.has_lanes:
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
@@ -506,7 +509,9 @@ def skip(group: QueueGroup, below: int, now: Now) -> int:
 
 
 def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
-    """Close the records before `below` that are not enqueued yet and the ascending `idle` ones, and return how many."""
+    """Remove records from the queue group without delivering them, and return how many. These are the ascending offsets
+    in `idle`, and all offsets before `below` that the group has not enqueued yet.
+    """
     unseen = max(0, below - group.frontier)
     group.frontier += unseen
     group.closed += unseen
@@ -516,7 +521,9 @@ def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCoun
 
 
 def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
-    """Return the ready and waiting records below an offset in ascending order, except those that will be delayed."""
+    """Return the offsets before `offset` that are ready for delivery or wait only for an earlier record of their key,
+    in ascending order. Records with a pending delay are left out.
+    """
     found: list[int] = []
     for offsets in (group.dispatch.ready, group.waiting):
         for first, after in offsets.runs():

@@ -1,4 +1,6 @@
-"""Per-record state of queue groups: attributes, parked records, processed keys and held records."""
+"""Per-record state of queue groups: attributes, dead letters (parked records), the idempotency keys of processed
+messages, and copies of records that are kept outside the log.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +155,9 @@ def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bo
 
 
 class Parked:
-    """The parked records of a group. Many share a cause, so each text is stored once, with a reference count."""
+    """The dead letters (parked records) of a queue group. Many share a failure reason, so each reason's text is stored
+    once, with a reference count.
+    """
 
     def __init__(self) -> None:
         self.offsets = OffsetSet()
@@ -274,7 +278,7 @@ class ProcessedKeys:
         return self._known.get(key)
 
     def items(self) -> list[tuple[int, bytes]]:
-        """Iterate over (number, key), oldest first."""
+        """Return the processed idempotency keys as (sequence number, key) pairs, oldest first."""
         return [(self._known[key].number, key) for key in self._order]
 
     def encode(self, key: bytes) -> bytes:
@@ -314,7 +318,9 @@ class ProcessedKeys:
 
 
 class HeldRecords:
-    """Copies of open records that are kept outside the log so that it can be trimmed. All queue groups share them."""
+    """Copies of unfinished queue records, kept outside the log so that retention can delete old parts of the log. All
+    queue groups of the partition share them.
+    """
 
     def __init__(self) -> None:
         self.records: dict[int, bytes] = {}

@@ -109,7 +109,9 @@ class QueueSettings:
 
     @property
     def needs_sweeps(self) -> bool:
-        """Whether these settings require nodes that support ``commands.Sweep``."""
+        """Whether these settings use features, such as a delivery limit or dead-lettering on expiry, that only nodes
+        with the ``commands.Sweep`` command support.
+        """
         return any(
             (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
         )

@@ -103,7 +103,9 @@ class Port:
             connection.close("this side has closed the connection")
 
     async def _hand_over(self, arrival: socket.socket, connection: InboundConnection) -> None:
-        """Give `arrival` to the event loop, or close it and raise OSError."""
+        """Attach an accepted socket to `connection`, with TLS or in plain text according to its first byte. If the
+        socket fails or its plain text is not allowed, close it and raise OSError.
+        """
         try:
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if (context := self._security.answering()) is not None:
