@@ -72,7 +72,9 @@ class Finish:
 
 @frozen
 class Forget:
-    """Expires a transactional id, unless it was used after the log time `unused_since`."""
+    """Expires a transactional id, unless it has an unfinished transaction or was used after the log time
+    `unused_since`.
+    """
 
     unused_since: int
 

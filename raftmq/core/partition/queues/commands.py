@@ -270,8 +270,9 @@ class Sweep:
     """A command that removes a limited number of records before the offset `below` from a queue group, because of
     expiry, overflow or a purge. Records that are in flight or dead-lettered (parked) stay.
 
-    They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
-    too if they are purged or, before DUE_RULES, if they are expired and would not be parked. The result is Swept.
+    The affected records are parked instead of removed if the group's settings say so for this cause. Records that are
+    not enqueued yet are taken too if they are purged or, before DUE_RULES, if they are expired and would not be parked.
+    The result is Swept.
     """
 
     group: QueueId

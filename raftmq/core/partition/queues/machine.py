@@ -108,8 +108,8 @@ class Queues:
         return [Offset(offset) for offset in sorted(found)[:most]]
 
     def needed_from(self) -> Offset | None:
-        """Return the first offset that must stay in the log because a queue group has not consumed it, or None if no
-        group's retention mode requires that.
+        """Return the first offset that must stay in the log because it still awaits delivery to a queue group, or None
+        if no group's retention mode requires that. ``pinned`` covers in-flight, delayed and dead-lettered records.
 
         This concerns groups that delete on acknowledgement, or keep records until all groups have acknowledged them.
         """

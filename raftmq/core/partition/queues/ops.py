@@ -285,9 +285,9 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
 
 
 def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, commit: bool) -> bool:
-    """Acknowledge the queue records that a transaction consumed if it committed, or requeue them if it aborted.
+    """Acknowledge the queue records that a transaction consumed if it committed, or release them if it aborted.
 
-    Returns whether there were any.
+    A released record is requeued, unless it has reached the delivery limit. Returns whether there were any records.
     """
     leases = group.leases.end_reserved(producer_id)
     for lease in leases:
