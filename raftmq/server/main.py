@@ -258,7 +258,7 @@ class Node:
         self._closers.callback(task.cancel)
 
     async def _renew_ports(self) -> None:
-        """Load renewed certificates in the places where gRPC does not reload them automatically."""
+        """Load renewed TLS certificates on the ports where gRPC does not reload them automatically."""
         async with self._renewing:  # Several listeners may notice new files at the same moment.
             for port in self._renewable:
                 await port.renew()
@@ -403,7 +403,10 @@ class Node:
                 self._node_core.on_peer_lost(node, boot)
 
     def _is_host(self, node: int) -> bool:
-        """Return whether the metadata, or else the configuration, has `node` as the main process of a host."""
+        """Return whether `node` is the main broker process of its machine, rather than an additional one.
+
+        The cluster metadata decides, or the configuration if the node is not registered.
+        """
         registered = None if self._node_core is None else self._node_core.controller.image.nodes.get(NodeId(node))
         known = registered or self._config.cluster.find(node)
         return known is not None and not known.parent

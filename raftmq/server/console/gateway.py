@@ -47,7 +47,7 @@ Respond = Callable[[web.Request], Awaitable[web.Response]]
 
 
 class Gateway:
-    """Calls the broker's unary methods for HTTP clients, and protects them against cross-site requests."""
+    """Serves the broker's unary RPC methods over HTTP, and rejects cross-site requests."""
 
     def __init__(self, observed: NodeParts) -> None:
         self._observed = observed
@@ -65,7 +65,7 @@ class Gateway:
         return self._observed.node_core.dispatcher
 
     def client(self, request: web.Request, caller: Caller) -> ClientContext:
-        """Return the context in which `caller`, who sent `request`, calls the broker."""
+        """Return the context for calling the broker's methods on behalf of `caller`, the sender of the HTTP request."""
         return ClientContext(self.calls(), self._observed.counts, request.remote or "", caller)
 
     def checked(self, page: Respond) -> Respond:

@@ -80,7 +80,9 @@ class UserDefinition(Model):
     password_env: str | None = None
 
     def password(self) -> str:
-        """Read the password from the first line of its file, or from its variable. Raises ValueError."""
+        """Read the user's password from the first line of `password_file`, or from the environment variable that
+        `password_env` names. Raises ValueError if it is missing, unreadable or too short.
+        """
         if (self.password_file is None) == (self.password_env is None):
             raise ValueError("a user needs exactly one of 'password_file' and 'password_env'")
         if self.password_file is not None:

@@ -111,7 +111,10 @@ def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identit
 
 
 def _user_conflict(name: str, planned: Collection[Identity], existing: Collection[Identity]) -> str:
-    """Return an error message if a new user's name already has other permissions, as a certificate's name may."""
+    """Return an error message if ACL rules that are not part of the import already allow access to a new user's name.
+
+    Such rules may be meant for a client certificate with that name, and the imported password would gain them.
+    """
     if ("user", name) in existing:
         return ""
     allowed = (one for one in existing if one[0] == "acl" and one[2] == "allow" and one not in planned)
@@ -121,7 +124,9 @@ def _user_conflict(name: str, planned: Collection[Identity], existing: Collectio
 
 
 def _access(plan: AccessPlan) -> Iterator[Resource]:
-    """Yield the users. A user's rules are added in one request, so that none is in force without the deny rules."""
+    """Yield the users and ACL rules to create. Each user's rules are added in one request, so that the allow rules
+    never apply without the deny rules.
+    """
     for name, user in plan.users.items():
         rules, conflict = user.rules.values(), None
         planned = [one for rule in rules for one in acl_identities(rule)]

@@ -117,7 +117,10 @@ def _user_request(name: str, password: str, _cluster_version: int) -> access_pb2
 
 
 def acl_identities(rule: Rule) -> Iterator[Identity]:
-    """Yield one identity for each operation that a rule allows or denies, because rules for one name add up."""
+    """Yield a comparison key for each operation, such as read or write, that an ACL rule allows or denies.
+
+    Operations are compared one by one, because several rules for the same name add up.
+    """
     for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
         yield from (("acl", rule.key, effect, operation) for operation in names(operations))
 

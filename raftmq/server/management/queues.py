@@ -29,7 +29,9 @@ DOWN = "down"
 
 
 async def list_queues(view: ClusterView) -> list[Row] | Row:
-    """List the queues. A filtered page fails while one of its queues is down, because an autoscaler adds them up."""
+    """List the queues. A page that is filtered by name fails if a queue's message counts are unavailable, because an
+    autoscaler would otherwise compute too low a total.
+    """
     found = await listed(await queue_rows(view), view.query)
     if isinstance(found, dict) and view.query.get("name"):
         _require_counts(found["items"])

@@ -41,7 +41,9 @@ def _matching(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], 
 
 
 def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
-    """Return a handler that lists the rows whose `fields` equal the names in the path, and that have `fixed`."""
+    """Return a handler for a list endpoint. It keeps the rows whose `fields` equal the URL's path parameters, and whose
+    other fields have the values in `fixed`.
+    """
 
     async def handle(view: ClusterView, *names: str) -> object:
         return await listed(_matching(await rows(view), fields, names, **fixed), view.query)
@@ -152,7 +154,10 @@ class ManagementApi:
         raise NotFound("raftmq does not support this path of the management API")
 
     async def _view(self, request: web.Request) -> ClusterView:
-        """Authenticate the request. Listing the virtual hosts also rejects a caller who has not logged in."""
+        """Authenticate the request, and return the caller's view of the cluster.
+
+        The call that lists the caller's virtual hosts also rejects a caller who has not logged in.
+        """
         parts, core = self._parts, self._parts.node_core
         if core is None or not parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")

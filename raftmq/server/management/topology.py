@@ -95,7 +95,7 @@ def _binding_row(vhost: str, source: str, destination: str, binding: Binding) ->
 
 
 def _as_bound(binding: Binding) -> tuple[str, Row]:
-    """Return the routing key and arguments from which ``declarations.binding_of`` builds this binding."""
+    """Convert a stored binding back to its AMQP routing key and arguments (see ``declarations.binding_of``)."""
     key, arguments = binding.routing_key, Row()
     with suppress(ValueError, TypeError, AttributeError, RecursionError):  # users can write any label
         label = json.loads(binding.label or "{}")
@@ -108,7 +108,10 @@ def _as_bound(binding: Binding) -> tuple[str, Row]:
 
 
 def _header_value(value: bytes) -> object:
-    """Reverse ``declarations.comparable``. RabbitMQ exports a header without a value as "undefined"."""
+    """Decode a header value that ``declarations.comparable`` has encoded for a binding.
+
+    A header without a value becomes "undefined", as in RabbitMQ's exports.
+    """
     if value.startswith(b"\0"):
         with suppress(AmqpError, ValueError, LookupError):
             return fields.value_of(value[1:]) if value[1:] else ""

@@ -68,7 +68,9 @@ class Outcomes:
         self._now[replica.id] = term, now
 
     def totals(self, places: Collection[Place]) -> Mapping[Place, Sequence[int]]:
-        """Finish a scrape in which all partitions led by this node were read, and return the totals of `OUTCOMES`.
+        """End a metrics scrape, and return each queue group's message totals by outcome, in the order of `OUTCOMES`.
+
+        Call this after reading all partitions that this node leads.
 
         `places` has the queue groups that still exist.
         """

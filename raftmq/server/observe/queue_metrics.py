@@ -24,7 +24,10 @@ _OUTCOME_LABELS = tuple(outcome.name.lower() for outcome in OUTCOMES)
 
 
 class Levels(NamedTuple):
-    """The gauges of a queue group in one partition, or their sums. The first fields are the records in `STATES`."""
+    """The gauge values of a queue group, for one partition or summed over several.
+
+    The first fields count the messages in each state, in the order of `STATES`.
+    """
 
     ready: int
     waiting: int
@@ -79,7 +82,9 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
 
 
 def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
-    """Read the gauges of a queue group. `unseen` is the number of messages that the group has not reached yet."""
+    """Read the gauges of a queue group. `unseen` is the number of messages that the group has not yet read from the
+    log.
+    """
     hidden, until = group.counters[QueueCounter.HIDDEN], group.breaker_until
     return Levels(
         ready=group.ready,

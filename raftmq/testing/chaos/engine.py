@@ -96,7 +96,7 @@ def _said(error: Exception) -> str:
 
 
 def _means(experiment: Experiment, folder: Path, stack: AsyncExitStack) -> Capabilities:
-    """Detect the capabilities of this machine, and mount the file systems that the experiment needs."""
+    """Detect which fault injection tools work on this machine, and mount the file systems that the experiment needs."""
     built = topology.build(experiment.cluster, folder, proxied=proxies.why_missing() is None)
     return Capabilities(
         why_no_proxies=proxies.why_missing() or "",

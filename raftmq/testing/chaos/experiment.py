@@ -464,7 +464,9 @@ class Experiment(Model):
     @model_validator(mode="before")
     @classmethod
     def _default_for_application(cls, data: object) -> object:
-        """Drop the defaults that need the built-in workloads, if the application is the only workload."""
+        """Turn off the default workloads, and the checks and minimum counts that depend on them, if the user's
+        application is the only workload.
+        """
         if not isinstance(data, dict) or not data.get("application") or data.get("workloads"):
             return data
         minimum = data.get("minimum", {})
@@ -527,7 +529,7 @@ class Experiment(Model):
         return self
 
     def _lacks_topic(self, plan: Targeted) -> bool:
-        """Return whether a role would refer to the built-in topic, although nothing uses it."""
+        """Return whether a fault targets a leader, follower or majority of the default topic when nothing uses it."""
         has_default = self.workloads or (self.application and self.application.queues)
         return plan.role in ("leader", "follower", "majority") and not plan.topic and not has_default
 

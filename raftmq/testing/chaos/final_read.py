@@ -234,8 +234,9 @@ _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4
 
 
 async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets) -> dict[int, str] | None:
-    """Return fingerprints of a node's own copy of a partition, from the first full block of 100 offsets, or None on
-    timeout.
+    """Read one node's replica of a partition, and return a checksum for each block of 100 offsets, or None on timeout.
+
+    The read begins at the first full block.
 
     The read is never forwarded to another node.
     """

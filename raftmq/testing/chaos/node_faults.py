@@ -110,8 +110,10 @@ class Frames(SharedCounters):
 
     @property
     def environment(self) -> tuple[str, ...]:
-        """Return shell lines that start the node through the wrapper, keeping the trailing arguments that identify
-        it."""
+        """Return the shell lines that start a node with fault injection (``faulty_node``).
+
+        They keep the node's command-line arguments, which identify its process.
+        """
         return (f'export {VARIABLE}="{self.path}"', 'set -- -m raftmq.testing.chaos.faulty_node "$@"')
 
     def mark(self, order: Order, nodes: Iterable[int], marked: bool) -> None:

@@ -100,7 +100,8 @@ class Roles:
         )
 
     def at_stop(self, before: Leadership, nodes: Iterable[NodeId]) -> Leadership:
-        """Update `before` with the last lines of `nodes`, which were killed or paused right after it was taken.
+        """Update the leadership snapshot `before` from the last log lines of `nodes`, which were killed or paused right
+        after the snapshot was taken.
 
         Their logs end at the moment of the fault. Newer lines of other nodes are ignored, because they may already show
         the election that the fault caused.

@@ -182,7 +182,7 @@ async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
 
 
 async def _until_more_copied(client: Client) -> None:
-    """Wait until more records are copied, and the consumer group's offsets have moved as far."""
+    """Wait until the mirror has advanced the consumer group's committed offsets by `STEP_RECORDS` records in total."""
     first = None
     while True:
         with suppress(RaftmqError):
@@ -226,7 +226,9 @@ async def _work(client: Client, history: History) -> None:
 
 
 async def _resume(client: Client, history: History) -> None:
-    """Read the promoted topic, write a last record to each partition, and let both groups work up to it."""
+    """Resume work on the mirrored topic after failover: read it, write a final record to each partition, and run the
+    consumer group and the queue group until they have processed those records.
+    """
     history.copied_ends = {one.partition: one.high_watermark for one in await client.list_offsets(TOPIC)}
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as reader:
         history.copied = {(record.partition, record.offset): record.value or b"" async for record in reader}

@@ -37,12 +37,16 @@ class Topology:
         return tuple(NodeId(node.id) for node in self.config.nodes)
 
     def ports_of(self, worker: str) -> dict[int, int]:
-        """Map each node's advertised port to the port at which `worker` dials it through its own links."""
+        """Map each node's advertised port to the port of the proxy, if any, through which `worker` connects to that
+        node.
+        """
         advertised = {node.id: self.config.node(NodeId(node.id)).client_address.port for node in self.config.nodes}
         return {port: self.routes.get(link(worker, node), (port, 0))[0] for node, port in advertised.items()}
 
     def with_protocols(self, proxies: Iterable[str]) -> list[str]:
-        """Return the given proxies, and for each ``clients`` proxy also those of its node's other listeners."""
+        """Return the given proxy names, plus the Kafka, AMQP and SQS proxies of each node whose gRPC client proxy is
+        among them.
+        """
         found = list(proxies)
         nodes = [node for node in self.nodes if link("clients", node) in found]
         return found + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
@@ -186,7 +190,10 @@ class Launcher:
         self.path.chmod(0o755)
 
     def select_release(self, node: NodeId, *, previous: bool) -> None:
-        """Select the release that a node runs from its next start on. Without a previous release, it is this one."""
+        """Choose whether a node runs the previous or the current raftmq release from its next start on.
+
+        If no previous release is configured, the node runs the current one.
+        """
         marker = self._directory / f"{node}.previous"
         if previous and self.previous_release is not None:
             marker.touch()

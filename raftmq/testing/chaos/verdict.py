@@ -173,7 +173,9 @@ def _shows_nothing(
 
 
 def _decisive_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
-    """Return the faults that did not fire, except occurrences of a repeating fault of which at least `share` did."""
+    """Return the faults that did not take effect. Failed occurrences of a repeating fault are left out if at least the
+    fraction `share` of its occurrences took effect.
+    """
     occurred = Counter(fault.get("repeat_of") for fault in faults)
     fired = Counter(fault.get("repeat_of") for fault in faults if fault["fired"])
     proven = {plan for plan, count in occurred.items() if plan is not None and fired[plan] / count >= share}
@@ -225,8 +227,8 @@ def count_in_faults(events: History, times: Sequence[int]) -> int:
 
 
 def latencies(events: History) -> dict[str, Any]:
-    """Return the p99 acknowledgement latency before the first fault and at the end, and the seconds after the last
-    fault until it fell to twice the former.
+    """Return the p99 acknowledgement latency before the first fault and at the end of the run, and the recovery time:
+    the seconds from the last fault until the p99 fell to twice its initial value.
 
     A value is None if there are too few samples.
     """

@@ -1,4 +1,6 @@
-"""Code that the simulator, the experiments, the benchmarks, the demo and the tests share.
+"""Recording and checking of test histories (logs of client requests and responses), and related test helpers.
+
+The simulator, the experiments, the benchmarks, the demo and the tests share this code.
 
 history.py     histories: the requests of clients, their answers, and the reports of nodes
 recording.py   writes histories as JSON lines or to memory, and reads them

@@ -67,7 +67,9 @@ class Sends:
     epoch: array[int] = field(default_factory=_column)
 
     def add(self, *row: int) -> None:
-        """Add a record that was sent in a batch of its own. `row` has the values of all columns after ``op``."""
+        """Add a row for a record that was sent as a single-record batch. `row` has the values of all columns except
+        ``op``.
+        """
         for column, number in zip(self.__slots__, (len(self.op), *row), strict=True):
             getattr(self, column).append(number)
 
@@ -459,7 +461,7 @@ class Queue:
         return self.by_token.get((delivery.partition, delivery.offset, delivery.lease), [])
 
     def taken(self, kind: str, *outcomes: Outcome) -> set[Message]:
-        """Return the messages with a settlement of this kind that had one of the `outcomes`."""
+        """Return the messages for which a request of this `kind`, such as "ack", ended with one of the `outcomes`."""
         return {
             (settlement.partition, settlement.offset)
             for settlement in self.settlements

@@ -467,7 +467,7 @@ class _QueueReader:
             self._by_value.append(queue)
 
     def place(self, history: History) -> None:
-        """Assign offsets from the final read to the messages that are identified by value.
+        """Look up the offsets of messages that workers identified only by value, in the log read at the end of the run.
 
         A message that is not in the log gets a unique negative offset. Workers cannot tell the copies of a duplicated
         record apart, so an acknowledgement of one counts for each, with an unknown outcome.

@@ -76,7 +76,9 @@ class ResultPublisher:
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
     def key(self, message: QueueMessage) -> bytes:
-        """Return the deduplication key of the message. It is empty for results, and if no keys are used."""
+        """Return the deduplication key for publishing a message's result. It is empty if the message is itself a
+        result, or if the run uses no deduplication keys.
+        """
         works = 0 if is_result(message.value) else self._plan.works
         return b"work %d" % (message.offset // works) if works else b""
 
@@ -100,7 +102,8 @@ class ResultPublisher:
         return made
 
     async def several(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> bool:
-        """Acknowledge the messages atomically, sometimes racing with a separate call for the first one.
+        """Acknowledge several messages and publish their results atomically. Sometimes a concurrent call does the same
+        for the first message alone.
 
         Returns False if nothing happened, in which case all messages but the first are certainly still held.
         """

@@ -152,7 +152,7 @@ class Checker:
             invariant.surveyed(sight)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
-        """Check that a replica has halted only if its disk was damaged or abandoned."""
+        """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
         if process.core.recovery.trouble:
             return
         if process.node.store.corrupted:
@@ -196,7 +196,7 @@ class Checker:
             raise AssertionError(f"{where}: entry {index} was appended, and no round was made for it") from None
 
     def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
-        """Find the entries that were removed or appended since `before`, by comparing chain hashes."""
+        """Find the entries that were removed or appended since `before`, by comparing the log's running checksums."""
         group, chains, terms = sight.group, sight.chains, sight.terms
         kept = min(before.last, sight.last)
         while kept > 0:

@@ -57,7 +57,10 @@ def small_plan(seed: int) -> Plan:
 
 
 def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Run each of the 64 sets of cut links (or each `every`-th), with the cut lasting for the whole safety phase."""
+    """Run one simulation for each of the 64 combinations of cut links between three nodes, or for every `every`-th one.
+
+    The links stay cut for the whole fault injection phase.
+    """
     for cuts in islice(product((False, True), repeat=len(PAIRS)), 0, None, every):
         pairs = [pair for pair, is_cut in zip(PAIRS, cuts, strict=True) if is_cut]
         simulation = Simulation(small_plan(seed))
@@ -95,7 +98,7 @@ def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Ite
 
 
 def _is_returning(simulation: Simulation) -> bool:
-    """Return whether node 3 is reachable again and lacks entries that the others have trimmed."""
+    """Return whether node 3 is reachable again and lacks log entries that the other nodes have already deleted."""
     cluster = simulation.cluster
     groups = [
         group
@@ -194,7 +197,7 @@ def _points(
 
 
 class _Point:
-    """Injects an event after a given number of a node's eligible turns."""
+    """Injects an event, such as a crash, after a given number of a node's eligible event loop iterations."""
 
     def __init__(
         self, simulation: Simulation, node: int, left: int, happens: Happens, counts: Callable[[Simulation], bool]
@@ -207,7 +210,9 @@ class _Point:
         self._counts = counts
 
     def arm(self, begin: Callable[[Simulation], None]) -> None:
-        """Count the node's turns from now until the end of the safety phase."""
+        """Count the node's event loop iterations during the fault injection phase, and inject the event at the chosen
+        one.
+        """
         simulation, checker = self.simulation, self.simulation.cluster.checker
         turned = checker.turned
         begin(simulation)

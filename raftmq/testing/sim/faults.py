@@ -227,7 +227,10 @@ class Faults:
         )
 
     def _may_lose(self, node: SimNode) -> bool:
-        """Return whether the node's disk may lose synced data. With two replicas, the majority needs both."""
+        """Return whether a fault may destroy synced data on this node's disk without risking committed records.
+
+        This requires at least three replicas, because with two the majority needs both.
+        """
         return node.process is not None and not self._anybody_suspect() and self._cluster.plan.replication_factor >= 3
 
     def _torn_write(self, step: Step) -> bool:
@@ -541,8 +544,8 @@ class Faults:
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
-        """Start to deliver each of a coordinator's commit or abort messages a second time to the partition's leader,
-        after at most the step's length.
+        """Start to redeliver transaction coordinators' commit and abort messages to partition leaders, each after a
+        random delay of at most ``step.length``.
 
         This imitates an attempt that the coordinator had given up on.
         """

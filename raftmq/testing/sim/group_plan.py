@@ -1,4 +1,4 @@
-"""Draws the consumer group plan of a seed before the run.
+"""Generates the random parameters of a simulation's consumer group workload from the random seed.
 
 One seed in five has a consumer group, whose members replace most other clients.
 """
@@ -26,7 +26,7 @@ WRONG_CLOCKS = ("clock_rate", "clock_jump", "deposed")
 
 @frozen
 class Life:
-    """The lifetime of one member process. Times are in microseconds from the start of the safety phase."""
+    """The lifetime of one group member's process. Times are microseconds since the fault injection phase began."""
 
     at: int
     length: int
@@ -70,7 +70,7 @@ class GroupPlan:
     lives: tuple[Life, ...]
 
     def tune(self, node_core: NodeCore) -> None:
-        """Apply this plan to a node that is about to start."""
+        """Apply the consumer group workload's settings to a node that is about to start."""
         node_core.coordinator.grace_ms = self.grace_ms
         node_core.controller.internal_partitions = self.partitions
         upkeep = node_core.replicas.maintenance
@@ -85,7 +85,9 @@ def rack_of(plan: Plan, number: int) -> str:
 
 
 def draw_group(rng: Random, plan: Plan) -> GroupPlan | None:
-    """Draw the consumer group of this seed, if it has one. `plan` then gets fewer other clients and more time."""
+    """Generate the consumer group workload for this random seed, if it has one. `plan` then gets fewer other clients
+    and more time.
+    """
     if rng.random() >= SHARE:
         return None
     _make_room(rng, plan)

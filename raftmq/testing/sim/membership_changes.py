@@ -202,7 +202,9 @@ class Members:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
     def _is_whole(self, image: MetadataImage) -> bool:
-        """Return whether every Raft group's members are replicas on current disks, and none is on a lost disk."""
+        """Return whether the cluster has recovered from disk loss: no registered node or Raft group member still refers
+        to a disk that was replaced.
+        """
         disks = {node.number: node.store.identity.store_id for node in self._cluster.nodes.values()}
         if any(disks[known.id.node] != known.id.store for known in image.nodes.values()):
             return False

@@ -249,7 +249,9 @@ class Oracle:
         return answer.start
 
     def outcomes(self) -> Iterator[bytes]:
-        """Yield the outcomes of all client operations, for the digest."""
+        """Yield the outcomes of all client operations as bytes, for the hash that shows whether two runs were
+        identical.
+        """
         for send in self.sends.values():
             answer = send.answer.value, send.offset, send.epoch, send.log_index, send.replicas, send.reason
             yield send.value + repr(answer).encode()
@@ -263,7 +265,9 @@ class Oracle:
         return self.new_time()
 
     def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
-        """Record the response to an end offset request. `least` is the minimum if any replica may answer."""
+        """Record the response to an end offset request. If any replica may answer, `least` is the lowest valid end
+        offset.
+        """
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
         for found in answers:

@@ -1,4 +1,4 @@
-"""Draws the plan of a seed: the cluster, its clients, the network conditions and a schedule of faults.
+"""Generates a simulation's plan from a random seed: the cluster, clients, network conditions and fault schedule.
 
 As in swarm testing, each seed draws which kinds of faults it has and how often, so that rare combinations also occur.
 One seed in sixteen is *long*, with more clients, partitions and faults, and about twice the duration. The others are
@@ -127,7 +127,7 @@ class Plan:
         return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
 
     def tune(self, node_core: NodeCore) -> None:
-        """Apply this plan to a node that is about to start."""
+        """Apply this simulation's settings to a node that is about to start."""
         truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(node_core)
@@ -145,7 +145,7 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """Draw the plan of a seed. In a given version of the code, a seed always has the same plan."""
+    """Generate a simulation plan from a random seed. A given version of the code always generates the same plan."""
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -214,7 +214,9 @@ def draw(seed: int) -> Plan:
 
 
 def _truncate_metadata(rng: Random, plan: Plan) -> None:
-    """Most seeds truncate the metadata log every few entries, so that a node that was down needs a snapshot."""
+    """Configure most runs to truncate the metadata log every few entries, so that a node that was down needs a
+    snapshot.
+    """
     plan.metadata_log_bytes = rng.choice((150, 150, 150, 600, LOG_BYTES_MAX))
     plan.metadata_held_bytes = rng.choice((0, 0, HELD_BYTES_MAX))
 
@@ -230,7 +232,10 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
 
 
 def _add_transactions_and_keys(plan: Plan) -> None:
-    """Draw transactions and a compacted topic, or else the pair workload. Each has a random stream of its own."""
+    """Add transactions and a compacted topic to the plan, or else the workload that combines features on one topic.
+
+    Each uses a separate random number generator.
+    """
     rng = Random(f"transactions {plan.seed}")
     plan.transactions = draw_transactions(rng, plan)
     if plan.transactions is not None:
@@ -274,7 +279,7 @@ def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) 
 
 
 def _work_on_queues(rng: Random, plan: Plan) -> None:
-    """Add queue workers in place of most other clients, so that the seed takes no longer than others."""
+    """Replace most of the plan's clients with queue workers, so that the run takes no longer than other runs."""
     plan.queues = queue_workload.draw_queues(rng, sorted(plan.topics), plan.election_ms)
     topic = plan.queues[0].topic
     plan.producers = [
@@ -293,14 +298,16 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
 
 
 def _share_topic(rng: Random, plan: Plan) -> None:
-    """Add workers next to the consumer group, on a topic that removes only the records that both have finished."""
+    """Add queue workers alongside the consumer group, on a topic that deletes a record only once both have processed
+    it.
+    """
     queue = queue_workload.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
     plan.queues = [replace(queue, settings=replace(queue.settings, retention="all_groups"), special=0.0)]
     plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
 
 
 def _show_faces(rng: Random, plan: Plan) -> None:
-    """Draw optional queue features from a separate random stream, which leaves the rest of the plan unchanged."""
+    """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
     plan.queues = queue_workload.draw_faces(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
@@ -316,7 +323,7 @@ def _show_faces(rng: Random, plan: Plan) -> None:
 
 
 def _limit_queues(seed: int, plan: Plan) -> None:
-    """Draw the depth limits and message expiry of queue groups, each from a separate random stream."""
+    """Choose the backlog limits and message expiry of queue groups, each with a separate random number generator."""
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
@@ -331,7 +338,7 @@ def _limit_queues(seed: int, plan: Plan) -> None:
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:
-    """Start the workers late in a quarter of the queue seeds, so that retention may remove undelivered messages."""
+    """Start the workers late in a quarter of the runs with queues, so retention may remove undelivered messages."""
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)
@@ -371,7 +378,7 @@ def _picks(rng: Random) -> tuple[int, int, int]:
 
 
 def _absences(rng: Random, plan: Plan) -> list[Step]:
-    """Draw faults that keep a node offline until the others may have trimmed the entries that it lacks."""
+    """Generate faults that keep a node offline until the others may have deleted the log entries that it lacks."""
     return [
         Step(
             rng.randrange(plan.safety),
@@ -432,7 +439,11 @@ def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPl
 
 
 def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
-    """Return the plan's steps with operator steps added. A group tolerates at most one lost disk."""
+    """Return the plan's fault schedule with administrative actions added, such as replica moves and new nodes.
+
+    A Raft group tolerates at most one lost disk, so a schedule that wipes a disk omits the lost-tail and corrupt-log
+    faults.
+    """
     kinds = [kind for kind in MEMBER_KINDS if kind not in ("join", "balance") and rng.random() < 0.6] or ["move"]
     too_much = ("lost_tail", "corrupt_log") if "wipe" in kinds else ()
     steps = [step for step in plan.steps if step.kind not in too_much]

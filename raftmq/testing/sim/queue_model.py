@@ -1,4 +1,4 @@
-"""Replays a partition's log to find which messages its queue groups granted, settled and dead-lettered.
+"""Replays a partition's log to find which messages its queue groups delivered, settled and dead-lettered.
 
 The committed entries are applied again from the first one, and the responses that workers received must agree with the
 result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a parked
@@ -97,7 +97,8 @@ SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: 
 
 
 class Life(NamedTuple):
-    """Identifies a period in which a message can be completed once.
+    """Identifies one delivery cycle of a message. Resetting the queue group or redriving the message starts a new
+    cycle, in which the message can be completed once more.
 
     ``era`` is the number of resets of its group, and ``drives`` the number of redrives of the message since the last
     one.
@@ -172,7 +173,9 @@ class Group:
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
-        """Return a message's delivery cycle: the number of group resets, and of redrives since the last one."""
+        """Return a message's delivery cycle: how often the queue group's position was reset, and how often the message
+        was redriven since the last reset.
+        """
         return Life(self.seeks, self.drives[offset])
 
     def granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
@@ -292,7 +295,8 @@ def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None
 
 
 def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
-    """Record the unfinished messages that have the same key as a later one in `acked`, which breaks the key order.
+    """Record violations of per-key ordering: messages that are still unfinished although a later message with the same
+    key is in `acked`.
 
     Parked and redriven messages are exempt.
     """
@@ -329,7 +333,7 @@ def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answe
 
 
 def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
-    """Record as lost each scheduled message that a trim removed from the group before it was due."""
+    """Record a scheduled message as lost if retention deleted it before its delivery time."""
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
@@ -390,7 +394,10 @@ def _note(
 
 
 def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: Routed) -> None:
-    """Record a dead-letter copy, unless the message is no longer parked, was parked again, or was already recorded."""
+    """Record that a parked message was copied or moved to the dead-letter topic.
+
+    Nothing is recorded if the message is no longer parked, was parked again, or was already recorded.
+    """
     if op.remove:
         is_taken = offset not in state.open and group.ended.get((offset, group.life(offset))) == "parked"
     else:
@@ -434,7 +441,7 @@ def _note_settlements(
 
 
 def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
-    """Record the messages that one entry ended other than by an acknowledgement."""
+    """Record the messages that a log entry parked (set aside as failed) or removed without an acknowledgement."""
     now = _places(group.state)
     for offset in sorted(now[1] - before[1]):
         group.ended[offset, group.life(offset)] = "parked"
@@ -455,7 +462,9 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
 
 
 def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
-    """Split a history into one named queue for each reset of its group, with redriven messages in separate partitions.
+    """Split a queue group's history at each reset of its position, so that each part can be checked separately.
+
+    Each part gets a name, and redriven messages are placed in separate partitions.
 
     ``truths`` is keyed by partition. Operations that the log does not contain are left out.
     """

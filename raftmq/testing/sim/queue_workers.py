@@ -45,7 +45,7 @@ class QueueWorkers:
     # -- the safety phase --------------------------------------------------------------------------------------------
 
     def dress(self, topic: str, rng: Random) -> dict[str, Any]:
-        """Draw the optional fields of a record for `topic`."""
+        """Return random values for the optional fields of a message for `topic`, as ``Producer.enqueue`` arguments."""
         wall_ms = WALL_START_MS + self._cluster.agenda.now // 1000
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
         return {} if plan is None else queue_workload.dressing(plan, rng, wall_ms)
@@ -55,7 +55,9 @@ class QueueWorkers:
         await queue_workload.create(task, self._plans)
 
     def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
-        """Start the workers and schedule their faults. ``client`` starts the operators."""
+        """Start the workers and schedule their faults. ``client`` is called to start each group's simulated
+        administrator.
+        """
         for plan in self._plans:
             partitions, pause_ms = self._cluster.plan.topics[plan.topic], self._cluster.plan.election_ms
             client(f"o{plan.group}", partial(queue_workload.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
@@ -170,7 +172,9 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Stop leaders from trimming their logs if the run has queues. The next scheduled trim may still happen."""
+        """Stop leaders from deleting old records if the run has queues. A deletion that is already scheduled may still
+        run.
+        """
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():

@@ -139,7 +139,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
 
 
 def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
-    """Draw optional features from a separate random stream, which leaves the rest of the plan unchanged."""
+    """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
     plans = [replace(plan, results=draw_results(rng)) for plan in plans]
     if rng.random() < 0.35:
         # Redriven more often than elsewhere, so that some are parked again.
@@ -190,8 +190,8 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
 
 
 def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bool) -> QueuePlan:
-    """Give half of the groups a delay, a limit on the size of their values, early retries within a key, or a delivery
-    limit that the next receive enforces.
+    """With probability one half, add random settings to a queue group: a delivery delay, a backlog limit in bytes,
+    early retries for messages with the same key, or dead-lettering on receive.
 
     `may_delay` is False if a depth limit can hold producers back. After a wall clock jumps backwards, delayed messages
     wait until it has caught up, and could keep the partition full beyond the end of the run.
@@ -227,7 +227,7 @@ def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
-    """Draw the optional fields of a record, as arguments of ``Producer.enqueue``."""
+    """Return random values for the optional fields of a message, as ``Producer.enqueue`` arguments."""
     dress: dict[str, Any] = {}
     if plan.keys and rng.random() < 0.9:
         dress["key"] = f"key {rng.randrange(plan.keys)}".encode()
@@ -316,7 +316,10 @@ class Worker:
             await self._take(message)
 
     async def _give(self, message: QueueMessage) -> None:
-        """Handle a message as the callback of the client's ``run`` loop, which does not report if its ack succeeds."""
+        """Process a message as the callback of the client's ``run`` loop.
+
+        That loop sends the acknowledgement and does not report whether it succeeded.
+        """
         if await self._take(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1
@@ -423,7 +426,10 @@ class Worker:
         )  # fmt: skip
 
     async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """Settle the message. `alone_ms` is the length of an extension for this message only."""
+        """Settle a message or extend its lease, as `kind` says, and record the outcome in the history.
+
+        `alone_ms` is the length of a lease extension that applies to this message only.
+        """
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
             if await self._publisher.one(self._worker, message):

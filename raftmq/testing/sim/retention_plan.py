@@ -1,4 +1,4 @@
-"""Draws the retention and depth limits of a seed, and keeps the entries that they remove.
+"""Generates a simulation's retention and backlog limits, and keeps a copy of the log entries that they remove.
 
 Retention removes the prefix of a log, but the properties apply to whole logs. Each Raft group therefore has a *history*
 of every committed entry, recorded when it is first observed. Entries that a replica no longer has are read from there,
@@ -55,7 +55,7 @@ class RetentionPlan:
         return bool(self.size_bytes or self.age_ms)
 
     def tune(self, node_core: NodeCore) -> None:
-        """Apply this plan to a node that is about to start."""
+        """Apply the run's retention and snapshot settings to a node that is about to start."""
         if self.trim_ms < FOREVER:
             upkeep = node_core.replicas.maintenance
             upkeep.tune(trim_interval=self.trim_ms, waited_for=self.waited_for_ms, held_bytes_max=self.held_bytes)
@@ -63,7 +63,7 @@ class RetentionPlan:
 
 
 def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
-    """Draw the retention plan. Four seeds in ten remove records, most by size and some by age."""
+    """Generate random retention settings. Four runs in ten delete old records, most by size and some by age."""
     if rng.random() >= 0.4:
         return RetentionPlan()
     by_age = rng.random() < 0.25
@@ -96,7 +96,8 @@ class History:
             self.terms.append(found.term)
 
     def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
-        """Return the chain hashes and terms of the entries that `replica` has trimmed.
+        """Return the running checksums and the terms of the entries that `replica` has deleted from the start of its
+        log.
 
         Raises AssertionError if they differ from the committed ones.
         """
@@ -209,7 +210,7 @@ POLICIES: tuple[OverflowPolicy, ...] = ("reject", "block", "drop_oldest", "sampl
 
 @frozen
 class DepthPlan:
-    """The depth limits of one topic. 0 means no limit."""
+    """The backlog limits of one topic. 0 means no limit."""
 
     topic: str
     overflow: OverflowPolicy
@@ -230,7 +231,7 @@ class DepthPlan:
 
 
 def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
-    """Draw a depth limit, in two seeds of five."""
+    """Generate a random backlog limit for a topic, in two runs out of five."""
     if rng.random() >= 0.4:
         return None
     overflow, by_bytes = rng.choice(POLICIES), rng.random() < 0.3
@@ -244,7 +245,7 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
 
 
 def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """Add a depth limit to the settings of a queue group, in two seeds of five."""
+    """Add a backlog limit to the settings of a queue group, in two runs out of five."""
     if rng.random() >= 0.4:
         return settings
     return replace(
@@ -257,7 +258,7 @@ def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
-    """Describe where a log exceeded its depth limit, or return an empty string.
+    """Describe where a partition's log exceeded its backlog limit, or return an empty string if it never did.
 
     A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's
     position. The check therefore uses the most advanced position among the entries just before the batch.

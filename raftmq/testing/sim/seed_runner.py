@@ -1,4 +1,4 @@
-"""Runs many seeds on all cores, stores their combined results, and shrinks failures.
+"""Runs simulations for many random seeds on all cores, stores the combined results, and minimizes failing cases.
 
 ``Results`` accumulates all batches that ran on one version of the code. Its file is replaced atomically every few
 seconds, so an interrupted batch loses almost nothing. The file holds a hash of the simulated code, and is reset when
@@ -130,12 +130,12 @@ class Summary:
 
     @property
     def speed(self) -> float:
-        """Events per second and core."""
+        """The number of simulated events per second of CPU time."""
         return self.events / self.cpu_s if self.cpu_s else 0.0
 
     @property
     def holes(self) -> list[str]:
-        """Faults that never fired, and states that were never reached."""
+        """The coverage gaps: faults that never took effect, and states that were never reached."""
         kinds = [kind for kind in (*KINDS, *MEMBER_KINDS) if not self.faults[kind]]
         return kinds + [state for state in (*WORTH_REACHING, *PAIR_STATES) if not self.states[state]]
 

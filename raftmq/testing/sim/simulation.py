@@ -1,4 +1,4 @@
-"""Runs one seed, from its plan to its result.
+"""Runs the simulation for one random seed, and returns its result.
 
 form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, result
 """
@@ -369,7 +369,7 @@ class Simulation:
             invariant.final(final)
 
     def _read_logs(self, final: Final) -> None:
-        """Read each replica's log, preceded by its trimmed entries, because the properties cover the whole log."""
+        """Read each replica's log, preceded by the entries that it has deleted, because checks need the whole log."""
         for node in final.nodes:
             topics = node.core.controller.image.topics
             for key in self.plan.partitions:

@@ -1,4 +1,4 @@
-"""Draws the transaction plan of a seed before the run.
+"""Generates the random parameters of a simulation's transaction workload from the random seed.
 
 In some seeds, processes that write to one topic under a few transactional ids replace most other clients.
 """
@@ -29,7 +29,7 @@ BILLING = "billing"
 
 @frozen
 class UserLife:
-    """The lifetime of one transactional process. Times are in microseconds from the start of the safety phase."""
+    """The lifetime of one transactional process. Times are microseconds since the fault injection phase began."""
 
     id: str
     at: int
@@ -76,12 +76,14 @@ class TransactionPlan:
     write."""
 
     def tune(self, node_core: NodeCore) -> None:
-        """Apply this plan to a node that is about to start."""
+        """Apply the transaction workload's settings to a node that is about to start."""
         node_core.controller.internal_partitions = self.coordinators
 
 
 def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
-    """Draw the transaction plan of this seed, if it has one. `plan` then gets fewer other clients and more time."""
+    """Generate the transaction workload for this random seed, if it has one. `plan` then gets fewer other clients and
+    more time.
+    """
     if rng.random() >= SHARE:
         return None
     _make_room(rng, plan)
@@ -119,7 +121,9 @@ def _make_room(rng: Random, plan: Plan) -> None:
 
 
 def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
-    """Draw consecutive lifetimes for each id. A process may start before its predecessor has ended."""
+    """Generate successive process lifetimes for each transactional id. A process may start before the previous one
+    ends.
+    """
     lives: list[UserLife] = []
     for number in range(rng.choice((1, 2, 2))):
         at, keeps_epoch = rng.randrange(safety // 5), rng.random() < 0.4

@@ -173,7 +173,7 @@ class User:
             self._history.fenced(self._claim, self.name, error)
 
     def _next(self, answer: Any) -> types_pb2.Transaction:
-        """Return the next transaction from a response."""
+        """Start a new transaction with the producer id and epoch from the coordinator's response, and return it."""
         self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
         self._sequences, self._enlisted, self._is_sure, self._shunned = {}, set(), True, set()
         return types_pb2.Transaction(

@@ -77,7 +77,7 @@ class AccessPlan:
 
 
 def access_plan_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost], *, all_users: bool) -> AccessPlan:
-    """Plan the permissions in `vhosts`, which maps virtual hosts of the file to those of the cluster.
+    """Plan the users and ACL rules to import for `vhosts`, which maps exported virtual hosts to the cluster's.
 
     Without `all_users`, users who have no permission in them are omitted.
     """
@@ -201,7 +201,9 @@ class _AccessPlanner:
 
 
 def _escaped_prefix(vhost: VirtualHost, prefix: str) -> str:
-    """Return the broker's form of an AMQP prefix, or "" if it is too long or looks like an escaped name."""
+    """Convert a prefix of AMQP names to a prefix of the broker's escaped names. Return "" if the prefix is too long or
+    already looks escaped.
+    """
     padded = vhost.broker_name(f"{prefix}zzz")
     return padded.removesuffix("zzz") if padded.endswith("zzz") and not _ESCAPE.search(prefix) else ""
 
@@ -217,13 +219,15 @@ def _may_alter_group(permission: Permission) -> bool:
 
 
 def _has_one_pattern(permission: Permission) -> bool:
-    """Return whether the three patterns are equal, and the default exchange gives no access to other queues."""
+    """Return whether a permission has one pattern for configure, read and write, and that pattern does not match the
+    default exchange, which would let the user publish to any queue.
+    """
     is_same = permission.configure == permission.read == permission.write
     return is_same and not matcher(permission.write)(DEFAULT_EXCHANGE)
 
 
 def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
-    """Return the function that derives a user's verifiers, or None if the user has no password.
+    """Return a function that derives a user's password verifiers (salted hashes), or None if there is no password.
 
     Raises ValueError or InvalidArgument, whose message never contains the password or its hash.
     """

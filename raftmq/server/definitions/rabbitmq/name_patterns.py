@@ -71,7 +71,10 @@ def expand(pattern: str) -> NameSet:
 
 
 def _alternatives(tokens: list[str]) -> list[_Sequence]:
-    """Consume the reversed `tokens` up to a closing parenthesis, and multiply out their groups. Raises ValueError."""
+    """Parse regular expression tokens up to a closing parenthesis, and expand them: ``a(b|c)`` gives ``ab`` and ``ac``.
+
+    `tokens` is in reverse order, and is consumed. Raises ValueError if the pattern cannot be expanded.
+    """
     found: list[_Sequence] = []
     current: list[_Sequence] = [()]
     while tokens and tokens[-1] != ")":

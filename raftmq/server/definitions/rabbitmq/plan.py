@@ -221,7 +221,7 @@ class _Planner:
         return declarations.declared_queue(name, True, False, False, usable)
 
     def _supported(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
-        """Return the arguments that the AMQP listener supports."""
+        """Return the queue arguments that the AMQP listener supports, and list the others in the import report."""
         found = {}
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them

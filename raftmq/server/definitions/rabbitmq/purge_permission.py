@@ -53,7 +53,7 @@ def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
 
 
 def _only_alters(rules: Rules, user: str, queue: str) -> bool:
-    """Return whether the user may alter the queue's group, but may not both read and delete the queue."""
+    """Return whether the user has `alter` permission on a queue's group, but lacks `read` or `delete` on the queue."""
     allowed = rights(rules, user, Resource.TOPIC, queue)
     may_alter = allowed & DESCRIBE and rights(rules, user, Resource.GROUP, GROUP) & ALTER
     return bool(may_alter) and allowed & (READ | DELETE) != READ | DELETE

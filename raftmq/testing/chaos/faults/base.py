@@ -137,7 +137,7 @@ class Shimmed(Fault[PlanT]):
 
 
 class Layered(Fault[PlanT]):
-    """A fault that is injected inside a node, by a wrapper around its incoming peer messages or its disk writes (see
+    """A fault that is injected inside a node, by a wrapper around the node's incoming peer messages or disk writes (see
     ``faulty_node``).
     """
 

@@ -103,7 +103,9 @@ StrikeT = TypeVar("StrikeT", StrikeWorkers, StrikeApplication)
 
 
 class ClientProcessFault(Fault[StrikeT]):
-    """Kills, pauses or cuts off client processes. The proof is their process state, or a probe through a cut link."""
+    """Kills, pauses or disconnects client processes. Their process state, or a probe of the cut link, confirms that the
+    fault took effect.
+    """
 
     _struck: Sequence[ClientProcess] = ()
     _toxics: tuple[Toxic, ...] = ()
@@ -121,7 +123,9 @@ class ClientProcessFault(Fault[StrikeT]):
         return f"{'cut off' if self.plan.manner == 'cut' else self.plan.manner} {self.subject}"
 
     async def _strike(self, processes: Sequence[ClientProcess]) -> None:
-        """Kill or pause the processes, as the plan says. For a cut, this only records them."""
+        """Kill or pause the client processes, as the fault specifies. For a network cut, only record which ones it
+        hits.
+        """
         self._struck = processes
         pids = self.proof.evidence["processes"] = {process.name: process.pid for process in processes}
         if self.plan.manner == "kill":

@@ -80,7 +80,7 @@ class TwinFault(Fault[Twin]):
 
 
 class LeaderStormFault(Fault[LeaderStorm]):
-    """Transfers leadership repeatedly. The proof is the number of successful transfers."""
+    """Transfers leadership repeatedly. The number of successful transfers confirms that the fault took effect."""
 
     words = "move leaders every {plan.every_ms} ms"
     means = "operations"
@@ -168,7 +168,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
 
 
 class DrainNodeFault(Fault[DrainNode]):
-    """Drains a node, and undrains it when healed. The proof is that it held replicas, and that they have moved away."""
+    """Drains a node, and undrains it when healed. The fault took effect if replicas were moved off the node."""
 
     words = "drain {where}"
     means = "operations"
@@ -205,7 +205,7 @@ BEGUN, DONE = "fetching snapshot", "snapshot fetched"
 
 
 class OutliveFault(Fault[Outlive]):
-    """Cuts off or kills a node, and heals it only after the other nodes have trimmed the entries that it needs."""
+    """Disconnects or kills a node until the other nodes have deleted the log entries that it needs to catch up."""
 
     words = "keep {where} away until its place in the logs is gone ({plan.manner})"
     _outage: Fault[Cut] | Fault[Kill] | None = None
@@ -269,7 +269,7 @@ class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
 
 
 def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
-    """Return whether every partition that the node holds now starts after the node's end offset."""
+    """Return whether, in each of a node's partitions, the log start offset has passed the end of that node's copy."""
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 

@@ -44,7 +44,7 @@ class _Death(Fault[Die]):
 
     @abstractmethod
     def _is_armed(self, node: NodeId) -> bool:
-        """Return whether another fault has armed a crash on the node that conflicts with this one."""
+        """Return whether another fault has already scheduled a crash of the node that conflicts with this one."""
 
     @abstractmethod
     def _disarm(self, node: NodeId) -> None:
@@ -78,7 +78,7 @@ class DieFault(_Death, Shimmed[Die]):
 
 
 class DieAtWriteFault(_Death, Layered[Die]):
-    """Kills a node at a given kind of write. The fault stays armed if the node restarts meanwhile.
+    """Kills a node at a given kind of disk write. The crash stays pending if the node restarts before that write.
 
     The role of the target is the one that it has when the fault is armed, because some writes happen only after the
     role is lost: a leader truncates its log when it has been replaced.

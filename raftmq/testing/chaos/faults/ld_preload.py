@@ -51,7 +51,7 @@ AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
 class _Adjustment(Shimmed[AdjustmentT]):
-    """Sets a parameter of the preloaded library during the fault. The proof is that every affected node used it."""
+    """Sets a parameter of the LD_PRELOAD library, such as a delay. The fault took effect if all targets used it."""
 
     cell: ClassVar[int]
     counter: ClassVar[int]
@@ -105,7 +105,9 @@ class ClockRateFault(_Adjustment[ClockRate]):
 
 
 class NoSpaceFault(Shimmed[DiskFull]):
-    """Imitates a full disk without root by failing database writes with ENOSPC. The proof is the number of failures."""
+    """Simulates a full disk without root access, by failing database writes with ENOSPC. The number of failed writes
+    confirms that the fault took effect.
+    """
 
     words = "disk full on node {plan.target}"
 

@@ -148,7 +148,7 @@ def proxies_of(arena: RunContext) -> Proxies:
 
 
 async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, proxy_probe.Seen]:
-    """Return the port and probe result of the first proxy whose node responds, or else of the last proxy."""
+    """Probe the named proxies until a node responds through one. Return the port and the result of the last probe."""
     port, seen = 0, proxy_probe.Seen()
     for name in dict.fromkeys(names):
         port = proxies_of(arena).listen[name]

@@ -26,7 +26,7 @@ from raftmq.testing.history.launcher import Processes
 
 
 class KillFault(Fault[Kill]):
-    """Kills nodes with SIGKILL. The proof is that their process ids are gone."""
+    """Kills nodes with SIGKILL. The fault took effect if their processes no longer exist."""
 
     words = "kill {where}"
 
@@ -42,7 +42,7 @@ class KillFault(Fault[Kill]):
 
 
 class PauseFault(Fault[Pause]):
-    """Pauses nodes with SIGSTOP. The proof is that the kernel reports the processes as stopped."""
+    """Pauses nodes with SIGSTOP. The fault took effect if the kernel reports the processes as stopped."""
 
     words = "pause {where}"
 
@@ -138,7 +138,7 @@ async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, An
 
 
 def handed_over(log: str) -> tuple[int, int]:
-    """Return how many groups a node's last process led at SIGTERM, and how many of them it still led when it exited.
+    """Return how many Raft groups a stopped node was leader of at SIGTERM, and how many it was still leader of at exit.
 
     Without a SIGTERM in the log, all groups that it led are counted.
     """

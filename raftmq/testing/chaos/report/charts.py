@@ -276,7 +276,8 @@ def _lead(axis: Axis, span: Span, top: int) -> str:
 
 
 def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
-    """Return the pairs of a partition's spans between which its leader merely did not respond.
+    """Return the consecutive leadership periods of a partition that have the same leader and term. In the gap between
+    two such periods, the leader did not answer polls.
 
     A leader holds its term without interruption.
     """

@@ -71,11 +71,14 @@ class Load:
         self.endless.append(asyncio.create_task(work, name=name))
 
     def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Start a worker task that is cancelled once `backlogs` are empty. Consumers outlive it to read its output."""
+        """Start a worker task that is cancelled once all queue and consumer group backlogs are empty.
+
+        Consumers keep running afterwards, so that they read what the worker published.
+        """
         self.working.append(asyncio.create_task(work, name=name))
 
     async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
-        """Keep a worker running in a separate process. The arguments are those of ``workloads.worker``."""
+        """Keep a worker running in a separate process. The arguments give its workload, random seed and index."""
         assert self.worker_processes is not None
         task = Task(
             plan=plan,

@@ -194,7 +194,9 @@ class Succession:
         self._turn = 0
 
     async def run(self) -> None:
-        """Start successive owners of the producer id. The last one ends with the load."""
+        """Keep starting producers that take over the same producer id, each fencing the previous one, until the load
+        ends.
+        """
         owners: set[asyncio.Task[None]] = set()
         producer = epoch = 0
         while not self._load.stopping.is_set():
@@ -290,7 +292,7 @@ async def churn(plan: Churn, load: Load, rng: random.Random) -> None:
 
 
 async def _call(client: Client, action: str, topic: str) -> dict[str, int]:
-    """Perform the action, and return the names and ids of the topics in the response."""
+    """Create, delete or list topics, as `action` says, and return the topic ids in the response by name."""
     if action == "create":
         made = await client.admin.create_topic(topic, partitions=1, timeout_ms=CALL_TIMEOUT_MS)
         return {made.name: made.topic_id}

@@ -41,7 +41,7 @@ def application_groups(history: History) -> Findings:
 
 
 def _final(history: History, found: Findings, kind: str) -> list[tuple[str, Progress]]:
-    """Return the last counts of each queue or each group, and count their messages as examined."""
+    """Return the last progress sample of each queue or consumer group, and add its messages to ``found.examined``."""
     final = [(source, samples[-1]) for source, samples in history.progress.items() if source.startswith(kind)]
     for source, last in final:
         found.examined += last.done + last.backlog

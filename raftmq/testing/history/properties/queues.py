@@ -191,7 +191,7 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
 
 
 def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
-    """Return the minimum and maximum number of failures that a delivery caused, given that it was redelivered."""
+    """Return the least and the most by which a delivery can have raised the failure count of a redelivered message."""
     ended = [
         settlement
         for settlement in queue.said(delivery)
@@ -427,7 +427,9 @@ def queue_effectively_once(history: History) -> Findings:
 
 
 def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) -> None:
-    """Check that a message is done if its result is in the log. ``stored`` has the offset of each result in the log."""
+    """Check that a queue message is finished, and is not redelivered, once the result that a worker published with its
+    acknowledgement is in the log. ``stored`` maps each result in the log to its offset.
+    """
     for message, settlements in _acknowledgements(queue).items():
         there = {
             settlement.results: settlement
@@ -449,7 +451,8 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) ->
 
 
 def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], found: Findings) -> None:
-    """Check that each done message has a result in the log, if all its acknowledgements had results.
+    """Check that no result is lost: if a message is finished and every acknowledgement of it also published a result,
+    one of those results must be in the log.
 
     ``whole`` has the partitions from which no records were removed.
     """

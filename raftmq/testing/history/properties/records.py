@@ -277,7 +277,7 @@ TOGETHER = 100
 
 
 def fingerprints(rows: Iterable[tuple[int, int, int]]) -> dict[int, str]:
-    """Compute a digest for every `TOGETHER` offsets, keyed by the first of them.
+    """Compute a hash of the records in each block of `TOGETHER` offsets, keyed by the block's first offset.
 
     `rows` has the offset, value and epoch of each record, in order.
     """

@@ -80,7 +80,10 @@ def _one_creation_wins(
 
 
 def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_Known]:
-    """Yield the time spans in which the topic is certainly in the state that one of the `changes` created."""
+    """Yield the periods in which a topic certainly exists after a creation, or is certainly absent after a deletion.
+
+    `changes` are the topic's creations and `opposed` its deletions, or the other way round.
+    """
     opposed = sorted(opposed, key=_ends)
     # For each position: the earliest start among the opposed changes from this position on.
     begins = [*accumulate((change.invoked for change in reversed(opposed)), min, initial=NEVER)][::-1]
@@ -93,8 +96,9 @@ def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation])
 
 
 def _as_answered(found: Findings, known: list[_Known], listings: Iterable[TopicOperation]) -> None:
-    """Sweep over time, and compare each listing with the topics that are certainly created or deleted. `there` holds
-    these topics, keyed by the last change."""
+    """Check that each topic listing includes the topics known to exist at that time, and omits those known to be
+    deleted.
+    """
     known.sort(key=attrgetter("begin"))
     there: dict[str, dict[str, _Known]] = {"create": {}, "delete": {}}
     ends: list[tuple[int, str, str]] = []

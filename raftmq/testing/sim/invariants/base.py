@@ -26,7 +26,7 @@ class Violated(AssertionError):
 
 @dataclass(slots=True)
 class ReplicaObservation:
-    """The state of one replica after a turn of its process, linked to the previous observation."""
+    """The state of one replica after an iteration of its node's event loop, linked to the previous observation."""
 
     process: NodeProcess
     group: Replica
@@ -68,12 +68,12 @@ class ReplicaObservation:
 
     @property
     def has_applied(self) -> bool:
-        """Whether the replica has applied anything since the previous turn."""
+        """Whether the replica has applied any log entry since the previous observation."""
         return self.before is None or self.before.applied != self.applied
 
     @property
     def was_leader(self) -> bool:
-        """Whether the replica led the same term in the previous turn."""
+        """Whether the replica was already the leader in the same term at the previous observation."""
         return self.before is not None and self.before.role is Role.LEADER and self.before.term == self.term
 
 
@@ -135,7 +135,9 @@ class Invariant:
         """Called when a node sends a message."""
 
     def ended(self, operation: Operation) -> None:
-        """Called when a send or a rejected read has ended, and both when a topic change starts and when it ends."""
+        """Called when a send completes, when a read is rejected, and at both the start and the end of a topic creation
+        or deletion.
+        """
 
     def final(self, final: Final) -> None:
         """Called at the end of the run."""

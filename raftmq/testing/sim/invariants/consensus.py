@@ -151,7 +151,7 @@ class StateMachineSafety(Invariant):
 
 
 def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
-    """Return whether replicas may legitimately differ in this stored row.
+    """Return whether this row of a partition's stored state may legitimately differ between replicas.
 
     That is the case for an aborted transaction, which others may already have compacted away (see
     ``PartitionMachine.log_begins``).
@@ -196,8 +196,9 @@ class Commit(Invariant):
             )
 
     def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
-        """Describe the majority that lacks the committed entry, or return an empty string if every required one has
-        it."""
+        """Describe a set of voters in which no majority has stored the committed entry durably, or return "" if there
+        is no such set.
+        """
         for voters in halves(membership):
             holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
             if 2 * len(holders) <= len(voters):

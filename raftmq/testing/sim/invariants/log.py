@@ -173,7 +173,10 @@ class LogStart(Invariant):
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
-        """Check the trims that led to a replica's log start offset. Few simulation steps need this."""
+        """Check that every deletion of old records that advanced a replica's log start offset was allowed.
+
+        Few simulation steps need this check.
+        """
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index
@@ -189,7 +192,7 @@ class LogStart(Invariant):
         self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
 
     def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
-        """Check that a trim is allowed.
+        """Check that the topic's retention settings allowed deleting the records below offset `start`.
 
         Extents are removed oldest first, so checking the last removed record is enough.
         """
@@ -273,8 +276,8 @@ class Receipts(Invariant):
 
 
 class WithinDepth(Invariant):
-    """L16: a partition stays within its topic's depth limit, measured by what its leader had applied when it accepted a
-    batch.
+    """L16: a partition stays within its topic's backlog limit, measured by the state that the leader had applied when
+    it accepted each batch.
 
     Records that are rejected or dropped because of the limit are counted by the nodes that did so. (The property
     no-phantom checks that a rejected record is never read.) Exceptions: when the oldest records are dropped, those that
@@ -306,7 +309,10 @@ class WithinDepth(Invariant):
             self._check_dropped(plan, final)
 
     def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
-        """Check that the records which a group never saw were dropped, given that nothing else removes records."""
+        """Check that a queue group skipped no more records than the nodes dropped to enforce the backlog limit.
+
+        This assumes that nothing else removes records.
+        """
         for judged in final.queues:
             skipped = sum(group.state.counters[QueueCounter.SKIPPED] for group in judged.groups.values())
             self.require(

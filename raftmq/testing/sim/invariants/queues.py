@@ -406,7 +406,7 @@ class DeadLetters(Invariant):
 
 
 class Limits(Invariant):
-    """Q11: a group delays and drops exactly what its settings say.
+    """Q11: a queue group delays, expires and drops messages exactly as its settings specify.
 
     By the log's timestamps, no message is delivered before it is due, or expires before it has been due for the whole
     time to live. On overflow, as many messages or bytes of values stay as the limit allows. No message exceeds the
@@ -468,8 +468,8 @@ class OneActiveWorker(Invariant):
 
 
 class OwnLeases(Invariant):
-    """Q13: measured by the clock in the log's entries, a worker holds a message exactly until its latest deadline,
-    whether that was set for the message or for its whole lease.
+    """Q13: a worker's lease on a message lasts exactly until the latest deadline set for that message or for the whole
+    lease. Time is measured by the clock in the log entries.
 
     No other worker is granted the message before the deadline, and no settlement counts after it. The worker learns
     when the message was first delivered. Exception: with ``late_acks``, a later acknowledgement may count while no

@@ -122,8 +122,8 @@ class Decisions(Invariant):
 
 
 class EqualCoordinators(Invariant):
-    """T6: coordinator replicas that have applied the same entries have the same state for every id, and a replica that
-    loads the rows of another one reaches that state.
+    """T6: transaction coordinator replicas that have applied the same entries have the same state for every
+    transactional id. Loading another replica's stored state gives that same state.
 
     No exception.
     """

@@ -1,4 +1,4 @@
-"""A workload that uses several features on one topic, and one model that judges every combination of them.
+"""A simulation workload that combines several broker features on one topic, and a model that checks the results.
 
 A run of this workload is called a *pair run*, because its seed draws at least one pair of features.
 

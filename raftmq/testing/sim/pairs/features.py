@@ -1,4 +1,4 @@
-"""The features that seeds combine on one topic.
+"""The broker features that a simulation can combine on one topic, and the combinations that raftmq rejects.
 
 To add a feature, declare it here and list it in `FEATURES`. If it is more than a setting, let a client or the operator
 use it, and count its evidence where the effect is observed. Seeds then draw it with every other feature, and
@@ -119,7 +119,7 @@ def pairs_of(features: Collection[Feature]) -> Iterator[Pair]:
 
 
 def rejections(feature: Feature, features: Collection[Feature]) -> list[Pair]:
-    """Return the pairs for which raftmq should reject `feature` on a topic that has `features`."""
+    """Return the incompatible feature pairs that adding `feature` to a topic with `features` would create."""
     return [pair for pair in REJECTED if pair[1] is feature and pair[0] in features]
 
 

@@ -119,7 +119,7 @@ class Journal:
         return self.writes[-1]
 
     def restored_from(self, backup: Request) -> Journal:
-        """Return the journal that a cluster restored from `backup` has to honor.
+        """Return the history of client requests that a cluster restored from `backup` must be consistent with.
 
         What was acknowledged before the backup began is in it. What was requested after the backup ended is not.
         Anything in between may or may not be. Deliveries and leases promise nothing about the new cluster.

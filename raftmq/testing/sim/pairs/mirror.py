@@ -1,4 +1,4 @@
-"""Mirrors the topic of a pair run, promotes the copy, and checks it (property P9).
+"""Mirrors the topic in a simulation of combined features, fails over to the copy, and checks the copy (property P9).
 
 The copy is a second topic in the same cluster, so that the faults hit both sides of the mirror. It has the settings and
 groups of the original, which means that every feature of the run also meets mirrored batches.
@@ -41,7 +41,9 @@ class RenamingSource:
     """Presents topics and consumer groups with `PREFIX`, so that they can be mirrored within their cluster."""
 
     def __init__(self, client: Client, histories: Histories | None = None) -> None:
-        """`histories` is told how far the source was trimmed, because the mirror may trim the copy just as far."""
+        """Create the source. Its log start offsets are reported to `histories`, because the mirror may delete the
+        copy's records up to the same offsets.
+        """
         self._source = RaftmqSource(client)
         self._histories = histories
 
@@ -81,7 +83,7 @@ def _original(topic: SourceTopic) -> SourceTopic:
 
 @dataclass(slots=True)
 class _Read:
-    """What a consumer found in a topic. `starts` were asked for afterwards."""
+    """The records that a consumer read from a topic, and the log start offsets (`starts`) fetched after the read."""
 
     topic_id: int
     records: list[Place]

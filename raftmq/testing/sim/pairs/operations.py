@@ -64,7 +64,10 @@ class Operator:
             await self._ask_for(task, feature)
 
     async def _ask_for(self, task: Task, feature: Feature) -> None:
-        """Add `feature` to the topic and to the run, unless an error that names the conflicting setting rejects it."""
+        """Try to enable `feature` on the topic, and add it to the run's features if that succeeds.
+
+        If the cluster rejects an incompatible feature, the error must name the conflicting setting.
+        """
         context = self._context
         settings: dict[str, Any] = {**feature.topic_settings}
         try:

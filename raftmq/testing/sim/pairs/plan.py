@@ -1,4 +1,4 @@
-"""Draws the features that a seed combines on one topic."""
+"""Chooses, from the random seed, the broker features that a simulation combines on one topic."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class PairPlan:
     """The size of the cluster that a backup is restored to."""
 
     def tune(self, node_core: NodeCore) -> None:
-        """Make a node that is about to start remove records early, even while a replica is down."""
+        """Configure a starting node to delete old records early, even while a replica is down."""
         interval = self.maintenance_ms
         node_core.replicas.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
         node_core.replicas.maintenance.compactor.little_ms = 300
@@ -73,7 +73,7 @@ def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:
 
 
 def _draw_features(rng: Random) -> tuple[Feature, ...]:
-    """Draw one pair, and add a random share of the other features.
+    """Choose a random pair of features, and add a random subset of the others.
 
     Small sets show what a third feature would mask. Large sets cover many pairs in one run.
     """

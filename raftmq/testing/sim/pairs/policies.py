@@ -1,4 +1,4 @@
-"""Sets, changes and deletes policies for the topic of a pair run, and checks that its partitions follow them.
+"""Sets, changes and deletes policies in a simulation of combined features, and checks that the partitions apply them.
 
 The policies reject producers at a short queue length and never drop a message, so all other properties must still hold.
 Each has its own delivery limit, which no message reaches, and by which a partition shows the policy that it follows.
@@ -52,7 +52,9 @@ async def _delete(context: Context, task: Task, priority: int) -> None:
 
 
 async def unapplied(context: Context) -> str:
-    """Describe a queue group that has lost its own settings, or a partition that does not follow the top policy."""
+    """Check that partitions apply the highest-priority policy, and that policies leave the settings configured on each
+    queue group unchanged. Return a description of the first problem, or "".
+    """
     image, own = context.cluster.checker.histories.metadata(), context.queue_groups()
     policy, topic = max(image.policies.values(), key=lambda policy: policy.priority), image.topics[TOPIC]
     wanted = decode(policy.definition)["delivery-limit"] + 1

@@ -247,7 +247,7 @@ class PairRun:
     # -- backup and evidence -----------------------------------------------------------------------------------------
 
     def _check_restore(self, original: Sequence[TopicLogs]) -> None:
-        """Restore the backup, use the new cluster for a moment, and hold it to the same properties."""
+        """Restore the backup into a new cluster, run clients on it briefly, and check the same properties again."""
         assert self._operator.backup is not None
         context, (backup, directory) = self._context, self._operator.backup
         cluster = restored_cluster(self._cluster, directory, context.plan.restored_nodes)

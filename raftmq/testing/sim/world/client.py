@@ -77,7 +77,9 @@ class SimChannel(NodeChannel):
         return 0 if process is None else process.info.boot
 
     async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
-        """Send a request like ``NodeChannel.call``. Latency does not depend on the size of the request."""
+        """Send a unary request over the simulated network, and return the response. Latency does not depend on its
+        size.
+        """
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
@@ -86,11 +88,15 @@ class SimChannel(NodeChannel):
         return method.read(await self._exchange(serve, timeout_ms))
 
     async def produce(self, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
-        """Send a request like ``NodeChannel.produce``. It travels as a call, so it may overtake an earlier one."""
+        """Send a produce request over the simulated network. Each is a separate call, so it may overtake an earlier
+        one.
+        """
         return await self.call(self.broker.Produce, request, timeout_ms=timeout_ms)
 
     def submit(self, request: Any, timeout_ms: int, done: Done) -> Abandon:
-        """Send a request like ``NodeChannel.submit``."""
+        """Start a produce request, and pass its response or error to `done`. Return a function that cancels the
+        request.
+        """
         results = [done]
 
         def end(result: Any) -> None:
@@ -112,7 +118,7 @@ class SimChannel(NodeChannel):
         return abandon
 
     async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
-        """Yield a stream's responses like ``NodeChannel.read``.
+        """Call a server-streaming method over the simulated network, and yield its responses.
 
         Streams that are opened together start at different times, so they see different states of the cluster. The
         responses travel together, after the node has sent the last one.

@@ -83,7 +83,10 @@ class SimCluster:
         return self._add(number, _config(self.plan, number))
 
     def set_processes(self, host: int, processes: int) -> list[SimNode]:
-        """Raise a stopped host's number of processes in its own configuration only, and return them all, unstarted."""
+        """Increase the number of broker processes on a stopped host, and return their nodes without starting them.
+
+        Only that host's configuration changes.
+        """
         before = self.nodes[host].config.cluster
         nodes = [node.model_copy(update={"processes": processes}) if node.id == host else node for node in before.nodes]
         config = before.model_copy(update={"nodes": tuple(nodes)})

@@ -75,7 +75,7 @@ class ObservedCore(NodeCore):
         self._ends._end = ending  # type: ignore[method-assign]
 
     def keep_everything(self) -> None:
-        """Stop this node from trimming or compacting, whatever the current or future topic settings are."""
+        """Turn off retention and log compaction on this node, whatever the current or future topic settings are."""
         maintenance = self.replicas.maintenance
         maintenance.apply_settings({}, {})
         maintenance.apply_settings = lambda *settings: None  # type: ignore[method-assign]
@@ -384,7 +384,7 @@ class NodeProcess(Process):
         return self._streams.get((dialer.source.info.node, dialer.channel)) is stream
 
     def started(self, caller: int) -> ObservedCore:
-        """Return the node core for a peer call from `caller`.
+        """Return the running broker (the node core) that serves a call from the peer node `caller`.
 
         Raises NotReady during startup, and PreconditionFailed if the caller was removed.
         """

@@ -191,7 +191,7 @@ class Process:
             self.rearm()
 
     def rearm(self) -> None:
-        """Schedule a turn for the loop's next timer. This is needed after the clock's rate changes."""
+        """Schedule an event loop iteration for the next timer. This is needed after the clock's rate changes."""
         due = self._armed_for = self.loop.next_timer()
         if due is None or not self.is_alive:
             return
