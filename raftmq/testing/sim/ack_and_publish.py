@@ -76,8 +76,8 @@ class ResultPublisher:
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
     def key(self, message: QueueMessage) -> bytes:
-        """Return the deduplication key for publishing a message's result. It is empty if the message is itself a
-        result, or if the run uses no deduplication keys.
+        """Return the idempotency key that is sent with a message's acknowledgement. It is empty if the message is
+        itself a published result, or if the run uses no such keys.
         """
         works = 0 if is_result(message.value) else self._plan.works
         return b"work %d" % (message.offset // works) if works else b""

@@ -145,7 +145,7 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """Generate a simulation plan from a random seed. A given version of the code always generates the same plan."""
+    """Generate a simulation plan from a random seed. The same seed and code version always give the same plan."""
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -441,7 +441,7 @@ def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPl
 def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
     """Return the plan's fault schedule with administrative actions added, such as replica moves and new nodes.
 
-    A Raft group tolerates at most one lost disk, so a schedule that wipes a disk omits the lost-tail and corrupt-log
+    A Raft group tolerates at most one lost disk, so a schedule that may wipe a disk omits the lost-tail and corrupt-log
     faults.
     """
     kinds = [kind for kind in MEMBER_KINDS if kind not in ("join", "balance") and rng.random() < 0.6] or ["move"]

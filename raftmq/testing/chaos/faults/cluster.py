@@ -168,7 +168,9 @@ class MoveReplicasFault(Fault[MoveReplicas]):
 
 
 class DrainNodeFault(Fault[DrainNode]):
-    """Drains a node, and undrains it when healed. The fault took effect if replicas were moved off the node."""
+    """Drains a node, and undrains it when healed. The fault took effect if the node had replicas, the drain
+    finished, and the node has no replica of the default topic left.
+    """
 
     words = "drain {where}"
     means = "operations"
