@@ -22,8 +22,10 @@ _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
 
 def topic_of(name: str, group: str) -> str:
-    """Return the topic that a queue name refers to. An AMQP queue can also be given by its declared name, which
-    follows "VHOST~" unless the queue is in the virtual host "/". A name in "/" that contains a tilde follows "/~".
+    """Return the name of the topic that stores a queue.
+
+    An AMQP queue can also be given by its declared name: NAME in the virtual host "/", and VHOST~NAME in any other. A
+    name in "/" that contains a tilde is written as /~NAME.
     """
     if group != GROUP:
         return name
@@ -42,17 +44,17 @@ def in_words(declared: Declaration) -> str:
 
 
 def declaration_field(declared: Declaration | None) -> dict[str, object]:
-    """Return the declaration as a field of a JSON document."""
+    """Return the name and arguments of an AMQP queue as the field "amqp" of JSON output, or {} for any other queue."""
     return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
 
 
 def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
-    """Return the AMQP envelope of a record, or None if the record was sent over another protocol."""
+    """Return a record's AMQP exchange, routing key and properties, or None if it was sent over another protocol."""
     return published_envelope(headers)
 
 
 def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
-    """Return the decoded AMQP envelope as a field of a JSON document."""
+    """Return a record's AMQP exchange, routing key, properties and headers as the field "amqp" of JSON output."""
     if (envelope := envelope_in(headers)) is None:
         return {}
     properties: dict[str, object] = {

@@ -112,7 +112,10 @@ def _supervise(host: NodeConfig) -> int:
 
 
 def _check_process_directories(host: NodeConfig) -> None:
-    """Raise ConfigError if `processes` was lowered while a process still has data, which would take it offline."""
+    """Raise ConfigError if the host has a data directory for a process that is no longer configured.
+
+    Lowering the `processes` setting would otherwise take that data offline.
+    """
     stored = process_directories(host.data_directory)
     if extra := [node for node in stored if node not in host.entry.process_ids]:
         node = extra[-1]

@@ -52,7 +52,8 @@ def _number(name: str, text: str) -> int:
 
 
 def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``SETTING=VALUE`` and the options of `TOPIC_OPTIONS` to a command; `function` gets both as `changes`.
+    """Add topic settings to a command, both as ``SETTING=VALUE`` arguments and as the options in `TOPIC_OPTIONS`.
+    `function` receives the parsed settings as `changes`.
 
     ``partitions=NUMBER`` and ``replicas=NUMBER`` are not settings. They set the options of the same name, if `function`
     has them.

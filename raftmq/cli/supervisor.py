@@ -242,11 +242,14 @@ class LocalCluster:
         self._signal_running(node, signal.SIGCONT)
 
     async def wait_answering(self, node: NodeId, timeout: float = 30.0) -> None:
-        """Wait until a node answers on its client port, whatever the state of the cluster. Raises as `wait_ready`."""
+        """Wait until a node answers on its client port, whatever the state of the cluster.
+
+        Raises SupervisorError after `timeout` seconds, or if the node has exited or waits for an operator.
+        """
         await self._wait([node], timeout, settled=lambda view: "")
 
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
-        """Wait until the nodes (by default, all running ones) each report a controller that has sessions with them all.
+        """Wait until each of `nodes` (by default, all running ones) knows a controller and reports all of them as live.
 
         Raises SupervisorError when `timeout` seconds are over, or as soon as one of the processes has ended or waits
         for an operator.

@@ -293,7 +293,7 @@ class Cluster(ClientPart):
     async def balance(
         self, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Move replicas and preferred leaders until every node has its share.
+        """Start an operation that rebalances replicas and preferred leaders across the nodes.
 
         If nothing needs to move, the returned operation is already finished and has no id. Raises PreconditionFailed if
         another balance is in progress.
@@ -406,7 +406,7 @@ class Backups(ClientPart):
     """
 
     async def log_end(self, group_id: int) -> int:
-        """Return a log index at or after every entry that was acknowledged before this call."""
+        """Return a log index of a Raft group that covers every entry acknowledged before this call."""
         request = backup_pb2.GetLogEndRequest(group_id=group_id)
         response: backup_pb2.GetLogEndResponse = await self._read(
             lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS

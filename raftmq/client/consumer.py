@@ -90,7 +90,7 @@ Until = Literal["high_watermark"] | datetime | int | Mapping[int, int]
 
 
 def check_place(place: object, words: Sequence[str], field: str) -> None:
-    """Check that `place` is one of `words`, a datetime, an offset, or an offset per partition.
+    """Validate a position in a topic: a keyword from `words`, a datetime, an offset, or an offset per partition.
 
     Raises InvalidArgument, naming `field`.
     """

@@ -252,7 +252,7 @@ class GroupConsumer:
         return not owned.is_leaving and owned.key not in self._pauses
 
     def _give(self, owned: Owned, after: int) -> None:
-        """Record that the application now processes the records of `owned` below the offset `after`.
+        """Record that the application has been handed the records of the partition `owned` below the offset `after`.
 
         Once a batch is used up, the other partitions are served first.
         """

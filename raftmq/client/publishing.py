@@ -66,7 +66,7 @@ def raise_failure(published: Published) -> None:
 
 
 class _Attempts:
-    """Runs the attempts of a request that has a message id, so that even a possibly applied attempt can be retried."""
+    """Retries a request that the broker deduplicates by message id, even if an attempt may have been applied."""
 
     def __init__(self, router: Router, timeout_ms: int) -> None:
         self._router = router

@@ -423,7 +423,10 @@ class QueueWorker:
             self._waiting.discard(poll)
 
     async def _receive(self, partition: int, count: int, reserved: _Reservation | None) -> int:
-        """Poll once, and return the number of messages. Without `reserved` capacity, this is a long poll."""
+        """Send one Receive request to a partition, buffer the messages, and return their number.
+
+        The request is a long poll unless prefetch capacity is `reserved` for it.
+        """
         request = self._calls.request(partition, count, wait_ms=POLL_MS if reserved is None else 0)
         try:
             messages = await self._poll_while_paused(request)
@@ -682,7 +685,7 @@ class _WorkerSource:
 
 
 class _Acknowledgement:
-    """A ``settling.SettleCallback`` that reports the result of one message as that of a batch."""
+    """Adapts the result of acknowledging a single message to a `report` callback that expects a batch's results."""
 
     __slots__ = ("_report",)
 

@@ -414,7 +414,10 @@ async def ack_and_publish(
 
 
 async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
-    """Wait until all earlier messages with the same keys are acknowledged. Raises LeaseExpired if one may not be."""
+    """Wait until all earlier messages with the same keys are acknowledged.
+
+    Raises LeaseExpired if one of them may be redelivered instead.
+    """
     for message in messages:
         if message._key_run is not None:
             await message._key_run.until_acknowledged()

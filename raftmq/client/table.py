@@ -196,8 +196,10 @@ class Table(Mapping[K, V]):
                 self._reader.go_on()
 
     async def _forget_tombstones(self) -> None:
-        """Drop tombstones from memory once every partition is read up to an end offset that was fetched after them,
-        because no older value can arrive then. If a partition does not respond, the next batch starts another attempt.
+        """Drop tombstones from memory once no older value for their keys can still arrive.
+
+        That is the case when every partition is read up to an end offset that was fetched after the tombstones. If a
+        partition does not respond, the next batch starts another attempt.
         """
         with suppress(RaftmqError):
             while len(known := self._tombstones.copy()) >= TOMBSTONES_MAX:

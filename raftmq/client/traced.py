@@ -85,7 +85,7 @@ class _SendSpan:
             raise
 
     def followed(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
-        """Return `receipt`, with a callback that marks its records as finished in this span when it completes."""
+        """Tell this span when the broker's acknowledgement, the future `receipt`, completes. Return the same future."""
         receipt.add_done_callback(self._acknowledged)
         return receipt
 

@@ -74,14 +74,15 @@ class Tracing:
         return is_unset and not self.context.get_current()
 
     def _work(self) -> tuple[object, Headers] | None:
-        """Return the records that the application is processing, and the headers with that work's trace context."""
+        """Return the records that the application is processing and the trace headers for that processing, or None."""
         return cast("tuple[object, Headers] | None", self.context.get_value(self._working))
 
     # -- headers
 
     def work_headers(self) -> Headers:
-        """Return the trace headers of the message being processed, ignoring later spans, or else of the current
-        context.
+        """Return the trace headers of the span in which a message is being processed, ignoring spans started inside it.
+
+        If no message is being processed, return the headers of the current context.
         """
         work = self._work()
         return self.headers() if work is None else work[1]

@@ -18,7 +18,10 @@ BATCH_RECORDS = 4_096
 
 
 class Append(NamedTuple):
-    """The offsets [`base_offset`, `end_offset`) and their records. `batch` is None if they are all a gap."""
+    """One write to a mirrored partition, which covers the offsets [`base_offset`, `end_offset`).
+
+    `batch` is None if the source has no records at these offsets.
+    """
 
     base_offset: int
     end_offset: int
@@ -26,12 +29,12 @@ class Append(NamedTuple):
 
 
 def parse_record(encoded: bytes) -> types_pb2.Record:
-    """Parse an element of ``Slice.records``."""
+    """Decode one serialized record that was read from the source cluster (an element of ``Slice.records``)."""
     return types_pb2.RecordSet.FromString(encoded).records[0]
 
 
 def pack(found: Slice, position: int) -> Iterator[Append]:
-    """Yield the appends that extend a partition from `position` to the end of `found`.
+    """Split the source records in `found` into batches to append to the mirrored partition, from offset `position` on.
 
     Gaps between records do not end a batch, so a compacted topic is copied in batches as large as any other.
     """

@@ -35,7 +35,7 @@ class OffsetCopier:
         """The source's offsets when they were last copied, by group."""
 
     async def copy(self, ends: Mapping[Partition, int], topic_ids: Mapping[str, int]) -> None:
-        """Copy the offsets of all groups, for the partitions that have been copied up to `ends`."""
+        """Copy the committed offsets of all consumer groups. `ends` says how far each partition has been copied."""
         groups = [group for group in await self._source.consumer_groups(topic_ids.keys()) if group.commits]
         self._previous = {group.name: self._previous.get(group.name, group.commits) for group in groups}
         await for_each(groups, partial(self._copy_group, ends, topic_ids))

@@ -42,8 +42,9 @@ class Destination(Connection):
         await self.write(lambda node: node.admin.CreateTopic, request)
 
     async def alter(self, topic: TopicDescription, source: SourceTopic) -> None:
-        """Give `topic` the partitions of `source` or, if it has them, its settings. They are separate requests, so that
-        a rejected setting does not keep records from being copied.
+        """Add partitions to the mirrored `topic` if `source` has more, and otherwise copy the settings of `source`.
+
+        These are separate requests, so that a rejected setting does not keep records from being copied.
 
         Raises UnexpectedVersion if the topic has changed since it was described, for example by a promotion.
         """
@@ -57,7 +58,10 @@ class Destination(Connection):
             await self.write(lambda node: node.admin.AlterTopic, request)
 
     async def last_record(self, topic: TopicDescription, partition: int, bounds: Bounds) -> LastRecord | None:
-        """Return the last record within `bounds`, if any. The search goes back in growing steps to get past gaps."""
+        """Return a mirrored partition's last record within the offsets `bounds`, or None if there is none.
+
+        The search goes back in growing steps to get past offsets without records.
+        """
         end, step = bounds.end, 1
         with suppress(OffsetOutOfRange):  # retention has just removed the rest
             while end > bounds.start:

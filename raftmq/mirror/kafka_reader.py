@@ -49,7 +49,7 @@ def translate(error: KafkaError) -> RaftmqError:
 
 @dataclass(eq=False, slots=True)
 class _Stream:
-    """One reading of a partition. A partition that is read again gets a new stream, and none of the old records."""
+    """The buffered records and error of one read of a Kafka partition. Each new read starts with an empty buffer."""
 
     topic: SourceTopic
     offset: int
@@ -92,7 +92,9 @@ class KafkaReader:
             raise error
 
     async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
-        """Yield the partition from `offset` on. Each slice has all that has arrived since the previous one."""
+        """Yield a Kafka partition's records from `offset` on. Each item holds all records fetched since the previous
+        one.
+        """
         key = topic.name, partition
         stream = self._streams[key] = _Stream(topic, offset)
         if self._polling is None:
@@ -128,7 +130,10 @@ class KafkaReader:
                 await asyncio.sleep(POLL_S)
 
     async def _deliver(self, polled: Mapping[_Stream, tuple[Slice, Exception | None]]) -> None:
-        """Hand over what was polled. The consumer follows a topic's name, so the id is checked after each poll."""
+        """Add polled records to the buffers of their partitions, unless the Kafka topic was deleted or recreated.
+
+        The consumer follows a topic by name, so the topic id is checked after each poll.
+        """
         identities = await self._identities({stream.topic.name for stream in polled}) if polled else {}
         for stream, (found, error) in polled.items():
             stream.error = _replaced(stream.topic, identities)

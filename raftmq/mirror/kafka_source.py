@@ -99,7 +99,10 @@ class KafkaSource:
         ]
 
     async def _identities(self, names: Collection[str]) -> dict[str, str]:
-        """Return ``SourceTopic.identity`` for those of `names` that exist. Before Kafka 2.8, all topic ids are zero."""
+        """Return a string with the cluster id and topic id for each existing topic in `names`, to detect recreation.
+
+        Before Kafka 2.8, all topic ids are zero.
+        """
         futures = self._admin.describe_topics(confluent_kafka.TopicCollection(list(names)), request_timeout=TIMEOUT_S)
         described = await _results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
         return {name: f"Kafka cluster {self._cluster_id}, topic id {one.topic_id}" for name, one in described.items()}

@@ -108,7 +108,10 @@ class PartitionCopier:
         self._warn(loss)
 
     def _expect_same(self, last: LastRecord, found: Slice) -> None:
-        """Raise SourceChanged unless the source still has the last copied record, or may have compacted it away."""
+        """Raise SourceChanged if the last copied record is missing or different in the source.
+
+        A missing record is accepted if log compaction may have removed it.
+        """
         at = bisect_left(found.offsets, last.offset)
         if at < len(found.offsets) and found.offsets[at] == last.offset:
             if _content(parse_record(found.records[at])) == _content(last.record):

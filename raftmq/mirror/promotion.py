@@ -49,7 +49,9 @@ class TopicStatus:
 
     @property
     def report_age_ms(self) -> int | None:
-        """The age of the oldest report, or None if a partition has none."""
+        """The age in milliseconds of the oldest of the mirror's per-partition progress reports, or None if one is
+        missing.
+        """
         ages = [partition.report_age_ms for partition in self.partitions]
         return None if None in ages else max(age or 0 for age in ages)
 

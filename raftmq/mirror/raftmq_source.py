@@ -65,7 +65,10 @@ class RaftmqSource:
         return await self._connection.bounds(topic.name, topic.topic_id, partitions)
 
     async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
-        """Yield slices until the partition has a new leader, since a forced recovery may have truncated its log."""
+        """Yield a source partition's records from `offset` on, until its leader changes or the offset is out of range.
+
+        A new leader ends the read because a forced recovery may have truncated the log.
+        """
         epoch = None
         while True:
             least, most = FETCH_BYTES
@@ -134,7 +137,7 @@ class RaftmqSource:
 
 
 def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
-    """Decode a response from `offset` on, a part at a time, since compressed batches may grow a lot."""
+    """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large."""
     found, size = Slice(offset), 0
     for stored in fetched.batches:
         if stored.header.flags & FLAG_CONTROL:
@@ -165,7 +168,7 @@ def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchRespons
 
 
 def _encode(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:
-    """Encode a record for a slice. Where Kafka clients see its append time, it takes that time along."""
+    """Serialize a source record for copying, and preserve its original append time if Kafka clients would see it."""
     record.ClearField("offset_delta")
     if topic.uses_append_time:
         record.timestamp_ms = append_time_ms

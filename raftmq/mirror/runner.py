@@ -245,7 +245,8 @@ class Mirror:
     async def _report_partition(
         self, mirrored: MirroredTopic, number: int, bounds: Bounds, positions: Mapping[str, int]
     ) -> None:
-        """Report a partition's source, and delete the records that the source has deleted.
+        """Report a source partition's end offset and queue positions to the destination cluster, and delete the copied
+        records that the source has deleted.
 
         A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
         trimmed past the first of them.

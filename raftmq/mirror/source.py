@@ -67,7 +67,10 @@ class Bounds(NamedTuple):
 
 @dataclass(slots=True)
 class Slice:
-    """The committed records of a partition from where the previous slice ended up to `end`. Other offsets are gaps."""
+    """A chunk of committed records from a source partition, from the end of the previous chunk up to the offset `end`.
+
+    Offsets that are not listed in `offsets` have no record.
+    """
 
     end: int
     offsets: list[int] = field(default_factory=list)

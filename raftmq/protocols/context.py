@@ -104,7 +104,8 @@ class ClientContext:
         return True
 
     def _deny_hidden_group(self, request: Any) -> None:
-        """Raise PermissionDenied if the client may see the request's queue, but not its protocol's queue group.
+        """Raise PermissionDenied if the client may see the request's topic, but not the built-in queue group that AMQP
+        or SQS consumers use on it.
 
         The broker reports such a group as missing. Its name is no secret, and clients would conclude that the queue
         does not exist.
@@ -122,7 +123,8 @@ class ClientContext:
         return self.calls.sees(self.caller)(resource, name)
 
     def elevated(self, grant: Grant) -> Self:
-        """Return a copy that calls the methods of `grant` with the node's permissions, and without a quota.
+        """Return a copy of this context that calls the broker methods listed in `grant` with the node's permissions
+        instead of the client's, and without a quota.
 
         Administrative calls are still audited under the client's name, if there is a client.
         """

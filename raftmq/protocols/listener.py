@@ -210,7 +210,8 @@ class Listener:
         await self._front_end.close(grace_s)
 
     async def _serve(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
-        """Return the server of a port to which the first client has connected."""
+        """Create the server for a port when its first client connects, and load the protocol's front end if necessary.
+        """
         async with self._loading:
             if not self._is_loaded:
                 await self._front_end.load()

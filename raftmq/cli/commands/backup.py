@@ -99,7 +99,10 @@ async def backup(
 
 
 def transaction_lines(outcomes: Outcomes) -> list[str]:
-    """Return warnings about the transactions that a backup without a consistent cut may not have in full."""
+    """Return warnings about the transactions whose writes may be partly missing from a backup.
+
+    This can happen if the backup is not a consistent cut across its partitions.
+    """
     found = (
         (outcomes.partial, "partial: some partitions or consumer groups lack committed transactions of"),
         (outcomes.unverified, "unverified: the backup cannot prove that it has all writes of the last transactions of"),
@@ -108,7 +111,7 @@ def transaction_lines(outcomes: Outcomes) -> list[str]:
 
 
 def transactions_document(outcomes: Outcomes) -> dict[str, object]:
-    """Return the partial and unverified transactions of a backup, for ``--json``."""
+    """Return the transactions that a backup holds only in part, or cannot prove to be complete, for ``--json``."""
     return {"partial_transactions": list(outcomes.partial), "unverified_transactions": list(outcomes.unverified)}
 
 
@@ -142,7 +145,7 @@ def command_errors() -> Iterator[None]:
 
 
 def verify(directory: Path, *, as_json: bool) -> None:
-    """Check a backup, as ``raftmq verify`` does a data directory. Raises CommandError, typer.Exit."""
+    """Check a backup for damaged or missing data, and print the result. Raises CommandError or typer.Exit."""
     from raftmq.node.backup.backup_reader import check, open_backup
     from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 

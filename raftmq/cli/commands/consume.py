@@ -176,7 +176,10 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 @asynccontextmanager
 async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
-    """Print where the group resumes if the output's reader exits early, since `head` may read more than it shows."""
+    """Print the group's committed offsets if the output pipe is closed early.
+
+    A reader such as `head` may consume more records than it shows, so the user needs to know where the group resumes.
+    """
     try:
         yield
     except BrokenPipeError:

@@ -202,7 +202,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
 
 
 def _torn(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
-    """Score the evidence against the delimiter that gave these rows.
+    """Score how likely it is that `rows` were split with the wrong CSV delimiter. A higher score is more suspicious.
 
     The score is the share of fields with unbalanced brackets, and the share that begin with a space, as words do after
     a comma. `has_blanks` means that all fields began with one, and that it was stripped from `rows`.

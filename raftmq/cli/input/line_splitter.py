@@ -261,7 +261,7 @@ class Lines:
         return [line.removesuffix(b"\r") for line in lines] if self._drops_cr else lines
 
     def _is_cr_lf(self, first: bytes) -> bool:
-        """Whether the first line shows that all end in CR LF."""
+        """Decide from the first line whether to strip CR LF line endings, and tell the user if the line has one."""
         if not first.endswith(b"\r") or _NO_TEXT.search(first[:-1].decode("latin-1")):
             return False
         if self._is_stream and not self._is_marked and self._reading.encoding is None:

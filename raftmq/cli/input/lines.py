@@ -170,7 +170,7 @@ class _ReadAheadQueue:
         return item
 
     def leave(self) -> None:
-        """Let the thread stop, because no more items are needed."""
+        """Tell the file-reading thread to stop, because no more chunks are needed."""
         self._is_left = True
         self._slots.release()
 

@@ -151,7 +151,10 @@ class Pauses:
         self._are_all = self._are_all or not partitions
 
     def end(self, partitions: Collection[Partition], assigned: Iterable[Partition]) -> None:
-        """Resume `partitions`, or all if it is empty. If all were paused, the others of `assigned` stay paused."""
+        """Resume `partitions`, or all partitions if it is empty.
+
+        If the whole consumer was paused, the `assigned` partitions that are not resumed stay paused.
+        """
         if self._are_all:
             self._named.update(assigned)
         self._are_all = False
@@ -395,7 +398,8 @@ class Commits:
                 raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
     async def commit_afterwards(self, left: Collection[Owned]) -> None:
-        """Commit the processed offsets after the membership has ended, except where another commit has happened since.
+        """Commit the processed offsets after this consumer has left its group. A partition is skipped if another
+        consumer has committed an offset for it since.
 
         Raises GroupNotEmpty if the group has members, which may then process the records again.
         """
@@ -429,7 +433,9 @@ class Commits:
 
     @contextmanager
     def _reporting_eviction(self, member_id: str) -> Iterator[None]:
-        """Notify the membership when a request is rejected because `member_id` is not a member."""
+        """Report this consumer's eviction from its group if a request in the block fails with an unknown or fenced
+        member id.
+        """
         try:
             yield
         except (UnknownMember, FencedMember):

@@ -214,7 +214,7 @@ class Membership:
         self._changed.set()
 
     def refused(self, member_id: str) -> None:
-        """Handle a request that was rejected because `member_id` is no longer a member.
+        """Handle a request that the coordinator rejected because `member_id` no longer belongs to the consumer group.
 
         Reading stops, and a heartbeat is sent immediately, whose response decides what happens next. Rejoining because
         of any other request would be unsafe: with an instance id, it would evict the member that has taken the id over.
@@ -270,7 +270,8 @@ class Membership:
         self._renewed.set()
 
     async def _heartbeat(self) -> None:
-        """Send one heartbeat, and wait until it completes or `confirm` or `refused` requests the next one."""
+        """Send one heartbeat to the group coordinator, and wait for the response or until another heartbeat is needed.
+        """
         loop = asyncio.get_running_loop()
         began = self._began = loop.time()
         self._has_begun.set()
@@ -325,7 +326,8 @@ class Membership:
         return max(0.0, self._valid_until - asyncio.get_running_loop().time())
 
     def _late_s(self, planned_s: float | None) -> float:
-        """Return the age of the heartbeat in flight, in seconds, if only a blocked event loop explains it, or else 0.
+        """Return the seconds since the current heartbeat was sent if a blocked event loop has made it overdue, or else
+        0.
 
         `planned_s` is the longest wait that was planned for the heartbeat.
         """

@@ -183,8 +183,10 @@ class NodeChannel:
         return self._credentials.dial(str(self.address), options)
 
     def _link(self) -> Link:
-        """Return a connection with capacity for another call. On a full one, gRPC would queue it while its timeout
-        runs."""
+        """Return a connection that is below its limit of concurrent calls, opening a new one if necessary.
+
+        On a full connection, gRPC would queue the call while the call's timeout runs.
+        """
         for link in self._links:
             if link.calls < CALLS_MAX:
                 return link
@@ -319,7 +321,7 @@ class NodeChannel:
         return await self._response(self._links[0], start, timeout_ms, load)
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
-        """Send a small Produce request like `produce`, but without a task, and pass its result to `done`.
+        """Send a small Produce request on the shared stream without creating a task, and pass the result to `done`.
 
         Returns None, without any effect, if the client must first log in or open the stream.
         """

@@ -65,8 +65,9 @@ class ThroughputEstimator:
             self.is_known = True
 
     def doubt(self) -> None:
-        """Reset the speed estimate after a connection was abandoned. If the node was running, the link must be very
-        slow.
+        """Reset the throughput estimate to its initial value after a connection was dropped during a large transfer.
+
+        If the node was running, the link must be very slow.
         """
         if self.in_flight >= SMALL_BYTES:
             self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True

@@ -208,8 +208,11 @@ class MetadataCache:
         return self._pool.advertised(node.host, node.port)
 
     async def refresh(self, timeout_ms: int | None = None) -> None:
-        """Refresh the image from any node. Raises the last node's error when no node answers, and TimeoutError after
-        `timeout_ms`: the refresh continues, and a later caller may still get its result."""
+        """Refresh the cached cluster metadata from any node.
+
+        Raises the last node's error if no node answers. Raises TimeoutError after `timeout_ms`, but the refresh then
+        continues, and a later caller may still get its result.
+        """
         self._pool.check()
         await self._refreshed.result(timeout_ms)
 
@@ -338,8 +341,7 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request as `to_partition` would, in a unary call or, with `stream`, on the channel's
-        stream.
+        """Send a Produce request to the partition leader once, in a unary call or, with `stream`, on the shared stream.
         """
         topic, partition = request.topic, request.partition
         if not stream:

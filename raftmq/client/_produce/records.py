@@ -65,7 +65,7 @@ def _encode_unusual(headers: Headers) -> bytes:
 
 
 def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
-    """Encode a batch on the fast path, or return None if it does not qualify.
+    """Encode a batch of simple records on the fast path, or return None if the batch needs the general encoder.
 
     Every record must have a value, all or none a key, and no other field except headers. Working column by column with
     built-in functions is several times as fast as a loop.

@@ -306,7 +306,9 @@ class PartitionSender:
     # -- probe
 
     async def _probe(self) -> bool:
-        """Send the first batch alone until it is accepted or fails permanently, and return whether it was accepted."""
+        """Send only the oldest queued batch, retrying until it is accepted or fails permanently. Return True if
+        accepted.
+        """
         assert not self._window
         if not self._sealed:
             self.seal()
@@ -514,7 +516,7 @@ class PartitionSender:
     def _submitted_ended(
         self, batch: ProducerBatch, began: float, timeout_ms: int, result: broker_pb2.ProduceResponse | RaftmqError
     ) -> None:
-        """Handle the result of ``_submit``, as ``_fly`` does for a task."""
+        """Record the acknowledgement or failure of a batch that was sent without a task, and send the next batches."""
         del self._submitted[batch]
         try:
             if isinstance(result, RaftmqError):

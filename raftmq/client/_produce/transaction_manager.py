@@ -143,14 +143,18 @@ class TransactionManager:
             raise with_outcome(self.failure, Outcome.NOT_APPLIED)
 
     def raise_loss(self) -> None:
-        """Check that no other process has taken over the id. Raises FencedProducer otherwise."""
+        """Raise FencedProducer if another process has taken over this transactional id."""
         if self._loss is not None:
             raise self._loss.copy()
 
     # -- a transaction -----------------------------------------------------------------------------------------------
 
     async def begin(self, settings: TransactionSettings) -> None:
-        """Begin a transaction. Raises FencedProducer, and the last error of a call to the coordinator."""
+        """Begin a transaction.
+
+        Raises FencedProducer if another process has taken over the transactional id, or the last error if a request to
+        the coordinator fails.
+        """
         self.raise_loss()
         if self.is_busy:
             text = f"transaction {self.name} is already open in this client: concurrent transactions need different ids"
@@ -233,7 +237,7 @@ class TransactionManager:
         self._become(await self._call(lambda node: node.transactions.BeginTransaction, request, settings.within_ms))
 
     async def _learn_end(self, within_ms: int) -> None:
-        """Abort the last transaction unless it has committed. Either way, its outcome is then known."""
+        """Resolve a previous transaction whose outcome is in doubt, by aborting it unless it has already committed."""
         try:
             await self._end(within_ms, commit=False)
         except PreconditionFailed as error:

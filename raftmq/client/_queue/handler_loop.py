@@ -42,7 +42,7 @@ class MessageSource(Protocol):
         """Whether the worker is closing, so that no more messages will arrive."""
 
     def asks(self, tasks: int) -> None:
-        """Report that this many more tasks are free to process a message."""
+        """Tell the worker that `tasks` more handler tasks are free to process a message."""
 
     def around(self, handle: AsyncHandle) -> AsyncHandle:
         """Return `handle`, wrapped in a tracing span if the worker is traced."""

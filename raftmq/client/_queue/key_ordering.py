@@ -111,7 +111,10 @@ class KeyRun:
     # -- acknowledgements, in order ----------------------------------------------------------------------------------
 
     async def until_acknowledged(self) -> None:
-        """Wait until all messages before the current one are acknowledged. Raises LeaseExpired if one may not be."""
+        """Wait until all earlier messages with this key are acknowledged.
+
+        Raises LeaseExpired if one of them may be redelivered instead.
+        """
         await self._is_idle.wait()
         if self.is_broken:
             raise _overtakes()
@@ -154,7 +157,7 @@ class KeyRun:
 
 
 class _RunCallback:
-    """A ``settling.SettleCallback`` that notifies `callback` first, and then `run`."""
+    """Passes the result of settling a message to `callback`, and then to the `KeyRun` that orders the message's key."""
 
     __slots__ = ("_callback", "_goes_on", "_run")
 

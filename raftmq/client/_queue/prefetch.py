@@ -64,8 +64,10 @@ class Demand:
 
     @property
     def poll_max(self) -> int:
-        """The maximum number of messages to request at once. With half of the limit, the leader leases one half while
-        the application processes the other."""
+        """The maximum number of messages to request at once, which is normally half of the prefetch limit.
+
+        The leader can then lease one half while the application processes the other.
+        """
         return max(SPLIT_MIN, self.most // 2)
 
     def is_due(self, wanted: int, unstarted: int) -> bool:
@@ -77,7 +79,7 @@ class Demand:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the application is fast enough to take surplus messages soon."""
+        """Whether the application consumes fast enough for the worker to keep more messages than it has asked for."""
         return self._ahead > 0 and not self._is_idle
 
     def ask(self, now: float, tasks: int = 1) -> None:

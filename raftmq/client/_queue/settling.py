@@ -116,7 +116,7 @@ MessageT = TypeVar("MessageT", bound=HasToken)
 
 
 class _Batch(NamedTuple):
-    """Background acknowledgements that share one `PendingSettle`, and that grow until a request takes them."""
+    """Collects background acknowledgements until they are sent together in one request."""
 
     messages: list[Any]
     tokens: list[bytes]
@@ -187,7 +187,9 @@ class Settler:
         return callback
 
     def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
-        """Acknowledge messages in the background. `report` receives each of them once, with others of its request."""
+        """Acknowledge messages in the background. `report` is called with the messages of each request and their
+        results.
+        """
         if len(messages) > TOKENS_MAX:
             for first in range(0, len(messages), TOKENS_MAX):
                 self.ack_batch(messages[first : first + TOKENS_MAX], report)
@@ -420,7 +422,10 @@ def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool
 
 
 def _rejection(error: Any, doubtful: bool) -> RaftmqError:
-    """Return the error of a rejected message. It is UNKNOWN if an earlier attempt may have ended the lease."""
+    """Convert the broker's refusal to settle a message to an exception.
+
+    The outcome is UNKNOWN if `doubtful` is set, because an earlier attempt may have ended the lease.
+    """
     rejection = grpc_status.from_message(error)
     return with_outcome(rejection, Outcome.UNKNOWN) if doubtful else rejection
 

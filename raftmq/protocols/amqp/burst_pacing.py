@@ -22,7 +22,7 @@ HOLD_S = 5.0
 
 
 class BurstPacer:
-    """Limits how many waiting messages a node appends to a length-limited queue at a time, so that a burst fits.
+    """Paces appends to a length-limited queue, so that consumers can drain a burst before it overflows the queue.
 
     `count_ready` returns the queue's length. `may_have_credit` returns False if no consumer can take a message now.
     """

@@ -324,8 +324,9 @@ class ChannelSubscriber:
             self._touched_max = 2 * len(self.touched) + PRUNE_FROM
 
     def _too_late(self) -> None:
-        """Close the connection after an acknowledgement missed its lease, so that no later reply implies that it took
-        effect.
+        """Close the connection because an acknowledgement arrived after the message's lease had expired.
+
+        Otherwise, a later reply would imply that the acknowledgement took effect.
 
         Clients reconnect automatically.
         """
@@ -354,8 +355,10 @@ class ChannelSubscriber:
             queue.feed()
 
     async def wait_for_dead_letters(self, wanted: Queue) -> None:
-        """Wait until rejected messages are dead-lettered, so that the client finds them if they go to the queue
-        `wanted`."""
+        """Wait until the messages that this channel rejected have been dead-lettered.
+
+        The client then finds them if they are routed to the queue `wanted`.
+        """
         for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
             del self._dead_lettering[queue]
             await queue.wait_for_dead_letters()

@@ -43,7 +43,10 @@ class DeadLetterRoutes:
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
     def route_dead_letter(self, queue: str, declared: Declaration, message: Message, reason: str) -> None:
-        """Dead-letter a message that cannot be parked, or drop it if its queue has no dead-letter exchange."""
+        """Republish a message to its queue's dead-letter exchange, or drop it if the queue has none.
+
+        This is for messages that cannot be parked (held in their queue as dead letters).
+        """
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:
             self._context.messages["dropped"] += 1

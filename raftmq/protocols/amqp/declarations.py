@@ -45,7 +45,7 @@ _DEPTH_MAX = 2**62
 
 
 def own_name(name: str) -> str:
-    """Return the broker's name for a queue or an exchange in the virtual host "/"."""
+    """Return the raftmq topic or exchange name for an AMQP queue or exchange in the virtual host "/"."""
     return DEFAULT_VHOST.broker_name(name)
 
 
@@ -115,7 +115,7 @@ class Declaration:
 
 @lru_cache(4_096)
 def from_label(label: str) -> Declaration | None:
-    """Parse a stored declaration. Return None if the label is empty or holds something else."""
+    """Parse a queue or exchange declaration from its stored JSON text. Return None if the text is empty or invalid."""
     try:
         declared = Declaration(**json.loads(label))
         rules = _OF_EXCHANGES if declared.type else _OF_QUEUES
@@ -322,7 +322,8 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
 
 
 def _is_plain_pattern(key: str) -> bool:
-    """Return whether raftmq's own API accepts this key as a pattern. Other keys must be marked in the binding's label.
+    """Return whether an AMQP binding key is also a valid pattern in raftmq's native API. If it is not, that must be
+    noted in the binding's stored metadata (its label).
 
     raftmq's own API rejects a word such as ``C#`` as a likely mistake, whereas RabbitMQ matches it literally.
     """

@@ -131,7 +131,9 @@ class Topic(Outbox[_Item]):
         self._add((record, priority, key_of(envelope)), len(record), receipt)
 
     def _exceeds_limit(self, body: bytes) -> bool:
-        """Return whether a body alone exceeds the queue's byte limit. The partition would not check this."""
+        """Return whether one message body is larger than the queue's total byte limit, which the partition does not
+        check.
+        """
         settings = self._settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 

@@ -29,8 +29,10 @@ def default_type(value: bytes) -> str:
 
 
 def to_header(written: bytes) -> tuple[str, bytes] | None:
-    """Convert a valid encoded AMQP value to its type letters and a record header value, or return None if that is
-    lossy."""
+    """Convert a valid encoded AMQP field value to its AMQP type codes and the bytes of a record header.
+
+    Return None if the conversion would lose information.
+    """
     if written[0] in b"Sx":
         return chr(written[0]), written[5:]
     return _cached_to_header(written) if len(written) <= SMALL_BYTES else _to_header(written)
@@ -69,7 +71,7 @@ def _as_text(written: bytes) -> tuple[str, bytes]:
 
 
 def _as_json(written: bytes, types: list[str]) -> Any:
-    """Convert an encoded value to a JSON value, and append its type letters to `types`."""
+    """Convert an encoded AMQP field value to a JSON value, and append the AMQP type codes in it to `types`."""
     types.append(kind := chr(written[0]))
     match kind:
         case "F":

@@ -217,7 +217,8 @@ class LeasedQueue(Queue):
             self.feed()
 
     def _pace(self, received: ReceiveResult) -> None:
-        """Set how many messages to prefetch: as many as fast consumers will take in half of `SURPLUS_S` seconds.
+        """Set how many messages to prefetch, based on the rate at which this node's consumers have been taking them.
+        The aim is enough messages for half of `SURPLUS_S` seconds.
 
         Consumers then do not wait for the disks, and there are fewer calls. This needs a backlog deep enough that no
         other node runs short. It is off where a client could observe it: when a particular message must come next, or
@@ -231,7 +232,8 @@ class LeasedQueue(Queue):
         self._taken, self._received_s = 0, now
 
     def _can_carry_acks(self) -> bool:
-        """Return whether acknowledgements are pending that a call can take along without overtaking a settlement."""
+        """Return whether pending acknowledgements can be piggybacked on a receive call without overtaking earlier ones.
+        """
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
@@ -319,7 +321,7 @@ class LeasedQueue(Queue):
             self._send_settlements()
 
     def _end_get_wait(self) -> None:
-        """Send the acknowledgements that no ``basic.get`` has taken along."""
+        """Stop waiting for a ``basic.get`` on which to piggyback the pending acknowledgements, and send them now."""
         self._expects_get, self._get_timer = False, None
         self._send_settlements()
 
@@ -352,7 +354,10 @@ class LeasedQueue(Queue):
         self._is_safe(settlement, messages, late or 0)
 
     def _is_safe(self, settlement: Settlement, messages: Sequence[Message], late: int) -> None:
-        """Finish a settlement that the source has confirmed. `late` is the number of leases that had expired."""
+        """Stop tracking the leases of messages whose acknowledgement, rejection or requeue has been confirmed.
+
+        `late` is the number of leases that had already expired.
+        """
         if late and settlement is Settlement.ACK:
             self._context.messages["acknowledged_late"] += late
             for notify in dict.fromkeys(message.too_late for message in messages if message.too_late):

@@ -54,7 +54,10 @@ def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
 
 
 def legacy_layout(envelope: Envelope) -> Layout:
-    """Return the parts of an envelope that the other headers do not repeat, for a record whose headers have changed."""
+    """Return the parts of a legacy-format AMQP message that its other record headers do not hold.
+
+    They are needed to rebuild the message if the record's headers have changed.
+    """
     table = None
     if "headers" in envelope.properties:
         repeated, entries = dict(_repeated(envelope)), fields.entries_of(envelope.properties["headers"])

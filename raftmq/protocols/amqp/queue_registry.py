@@ -115,13 +115,18 @@ class Queues:
         return remote
 
     def _with_policy(self, key: str, declared: Declaration) -> Declaration:
-        """Return the declaration that is in force for a transient queue. A direct reply address has no policy."""
+        """Return a transient queue's declaration with its matching policy applied. Direct reply-to queues have no
+        policy.
+        """
         if local_name(key).startswith(REPLIES):
             return declared
         return with_matching_policy(self._context.cluster.image, key, declared)
 
     def _home(self, key: str) -> Home | None:
-        """Locate a queue on another node. A reply queue may be needed before its node has announced it."""
+        """Return the node and declaration of a transient queue on another node, or None if it is unknown.
+
+        A reply queue may be needed before its node has announced it, so the node is also read from a generated name.
+        """
         if (home := self._directory.home(key)) is not None:
             return home
         generated = _GENERATED_NAME.fullmatch(local_name(key))

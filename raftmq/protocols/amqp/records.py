@@ -126,7 +126,8 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
 
 
 def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
-    """Return the layout of a header table, and the serialized key and headers that hold its values."""
+    """Convert an AMQP header table to a serialized record key and headers, plus the layout needed to convert it back.
+    """
     entries = fields.entries_of(table)
     if len(fields.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
         return TableLayout({}, ((0, table),)), b""
@@ -231,7 +232,10 @@ def _assembled(
     *,
     is_foreign: bool = False,
 ) -> Envelope:
-    """Build an envelope from a record's headers and the layout. Raise AmqpError if the layout is malformed."""
+    """Rebuild a message's AMQP exchange, routing key and properties from the headers of its record.
+
+    Raise AmqpError if `layout`, which holds the parts that have no header of their own, is malformed.
+    """
     table = layout.table or _NO_TABLE
     marks = [(TOMBSTONE, b"true")] * is_tombstone + ([] if key is None else [(KEY, key)])
     values, other = last_by_name([header for header in headers if header not in marks] + marks if marks else headers)

@@ -97,7 +97,7 @@ class _Router(Router):
 
 
 class Routes:
-    """Computes routes, and caches them until the metadata or the directory changes."""
+    """Computes which queues receive a message, and caches that until the metadata or the transient queues change."""
 
     def __init__(self, context: AmqpContext, directory: Directory, queues: Queues) -> None:
         self._context = context
@@ -117,7 +117,8 @@ class Routes:
         return self._router
 
     def at_once(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
-        """Return the route without waiting, or None if it finds no queue and this node's metadata may be stale.
+        """Return a message's destination queues from this node's metadata, without waiting. Return None if no queue
+        matches and that metadata may be stale.
 
         `keys` are additional routing keys.
         """

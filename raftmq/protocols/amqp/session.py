@@ -141,7 +141,10 @@ class Session(ClientContext):
         return self.is_secret_name(name) or super().sees(resource, name)
 
     async def require_audited(self, permission: Permission, *more: Permission) -> None:
-        """Authorize a change as ``require`` does. A denial is counted and audited as a call of the first method."""
+        """Raise RaftmqError unless the client has all of these permissions.
+
+        A denial is counted and audited as a failed call of the first permission's method.
+        """
         try:
             self.require(permission, *more)
         except RaftmqError as error:

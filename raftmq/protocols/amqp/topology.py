@@ -148,7 +148,8 @@ class Topology:
         await self._known_everywhere()
 
     async def _keep_messages(self, session: Session, key: str) -> None:
-        """Make sure that the acknowledgements of other protocols do not remove messages of a declared queue.
+        """Create the queue group "amqp" early if acknowledgements over other protocols could otherwise remove messages
+        before AMQP consumers have received them.
 
         A user who may not consume the queue has no use for a group, and must not make the log grow with one.
         """

@@ -26,7 +26,8 @@ REJECTED = "rejected"
 
 
 def from_client(envelope: Envelope) -> Envelope:
-    """Return the envelope to store for a published message."""
+    """Return a published message's envelope, with any client-supplied ``x-death`` history marked as valid in no queue.
+    """
     headers = envelope.headers
     if "x-death" in headers or LAST_DEATH_QUEUE in headers or VALID_IN in headers:
         return envelope.changed(headers={VALID_IN: ""})
@@ -34,12 +35,12 @@ def from_client(envelope: Envelope) -> Envelope:
 
 
 def for_client(envelope: Envelope) -> Envelope:
-    """Return the envelope that a client gets for a stored message."""
+    """Remove the broker's internal ``x-death`` marker header from a message that is delivered to a client."""
     return envelope.changed(headers={VALID_IN: None}) if VALID_IN in envelope.headers else envelope
 
 
 def for_queue(dead_letter: Envelope, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> Envelope:
-    """Return the envelope to store for a dead letter that the broker sends to `queue`."""
+    """Mark a dead letter's ``x-death`` history as valid in `queue`, to which the broker is sending the message."""
     return dead_letter.changed(headers={VALID_IN: vhost.broker_name(queue)})
 
 

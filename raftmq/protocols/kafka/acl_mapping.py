@@ -110,7 +110,7 @@ def needs_no_rule(binding: AclBinding) -> bool:
 
 
 def check_creation(binding: AclBinding) -> None:
-    """Raise InvalidArgument if a new binding would do nothing here, although it would have an effect in Kafka."""
+    """Raise InvalidArgument for an ACL that has an effect in Kafka but none in raftmq: Create on the cluster."""
     if (binding.resource_type, binding.operation) == (ResourceType.CLUSTER, AclOperation.CREATE):
         raise InvalidArgument("Create on the cluster has no effect in raftmq: use Create on the topic '*' instead")
 

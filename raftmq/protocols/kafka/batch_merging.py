@@ -75,7 +75,9 @@ class Appends:
         asyncio.get_running_loop().call_soon(self._begin, key, session)
 
     def _max_bytes(self, name: str) -> int:
-        """Return how many bytes of requests may be merged. Nothing is merged if a depth limit could reject a batch."""
+        """Return the maximum bytes of Produce requests to merge for a topic, or 0 if a backlog limit could reject a
+        batch.
+        """
         try:
             topic = self._view.topic(name)
             limits = self._view.append_limits(topic)

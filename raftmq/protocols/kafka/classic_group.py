@@ -92,8 +92,10 @@ class ClassicGroup:
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def promise(self, member_id: str, now: float, session_s: float) -> None:
-        """Reserve `member_id` for a client's next JoinGroup. It is not a member yet, so a lost response leaves nothing
-        behind."""
+        """Reserve `member_id` for a client's next JoinGroup request.
+
+        The client is not a member yet, so a lost response does not leave a stale member in the group.
+        """
         self._promised[member_id] = now + session_s
 
     def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[JoinResult]:
@@ -222,8 +224,10 @@ class ClassicGroup:
         return any(all(name in other.protocols for other in others) for name in member.protocols)
 
     def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
-        """Return whether a member can rejoin without a rebalance: it lost the response, or is a restarted static
-        member."""
+        """Return whether a known member can rejoin without a rebalance.
+
+        It can if it is repeating a JoinGroup whose response was lost, or if it is a restarted static member.
+        """
         if known.member_id != member.member_id:
             return self.state is State.STABLE and self._keeps_assignment(known, member)
         if known.protocols != member.protocols:

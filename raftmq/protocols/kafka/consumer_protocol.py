@@ -191,7 +191,10 @@ def _translated(
     client: _Client,
     session: Session,
 ) -> groups_pb2.HeartbeatRequest:
-    """Translate the heartbeat to the broker's request, leaving the topics unchanged. This can raise InvalidArgument."""
+    """Translate a Kafka ConsumerGroupHeartbeat to raftmq's heartbeat request, without changing the subscribed topics.
+
+    This can raise InvalidArgument.
+    """
     beat = groups_pb2.HeartbeatRequest(
         group=request.group_id,
         member_id=member_id,

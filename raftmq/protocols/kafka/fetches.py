@@ -137,7 +137,7 @@ def _first_offset(wanted: requests.FetchTopicPartition) -> int:
 
 
 def _is_due(parts: Sequence[_Part], least: int) -> bool:
-    """Return whether to respond now: there are `least` bytes, a partition is full, or there is an error."""
+    """Return whether to answer a Fetch now: it has `least` bytes, or a partition has hit its size limit or an error."""
     return sum(part.size for part in parts) >= least or any(
         part.is_full or part.response.get("error_code") for part in parts
     )

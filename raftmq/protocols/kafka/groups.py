@@ -218,7 +218,7 @@ class GroupHandlers:
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
     async def _keep(self, name: GroupName, group: ClassicGroup) -> None:
-        """Save the assignment, and then release it to the members."""
+        """Write the group's partition assignment to the coordinator's log, and then send it to the waiting members."""
         generation = group.generation
         try:
             await self._save(name, group)

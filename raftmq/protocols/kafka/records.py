@@ -209,7 +209,7 @@ class RecordHandlers:
     async def offset_for_leader_epoch(
         self, request: requests.OffsetForLeaderEpoch, _version: int, session: Session
     ) -> Response:
-        """Report that the requested epoch extends to the end of the log.
+        """Handle OffsetForLeaderEpoch by returning the high watermark as the end offset of any requested epoch.
 
         Consumers read only committed records, so nothing that they have read is ever truncated.
         """

@@ -30,7 +30,7 @@ _SIZE = struct.Struct(">i")
 
 
 def _feature(low: int, high: int) -> bytes:
-    """Encode an array of one feature with two version numbers."""
+    """Encode Kafka's feature list with the single feature ``transaction.version`` and its two version bounds."""
     name = b"transaction.version"
     return bytes([2, len(name) + 1]) + name + struct.pack(">hhx", low, high)
 

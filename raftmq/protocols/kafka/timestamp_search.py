@@ -163,7 +163,7 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
 @dataclass(slots=True)
 class _Newest:
-    """The batch with the highest timestamp before `scanned_until`. `begin` is -1 if there is none."""
+    """The newest batch, by timestamp, among those scanned up to the offset `scanned_until`. `begin` is -1 if none."""
 
     scanned_until: Offset
     begin: Offset = Offset(-1)

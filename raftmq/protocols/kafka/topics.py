@@ -244,7 +244,7 @@ async def metadata_of(session: Session) -> broker_pb2.GetMetadataResponse:
 def brokers_of(
     known: broker_pb2.GetMetadataResponse, address_of: Callable[[NodeId], Address | None], *, fenced: bool = False
 ) -> list[dict[str, Any]]:
-    """Return the nodes that have a Kafka address. With `fenced`, include the fenced ones."""
+    """List the nodes that have a Kafka address as Kafka brokers. Fenced nodes are included only if `fenced` is set."""
     found: list[dict[str, Any]] = []
     for node in known.nodes:
         address = address_of(NodeId(node.node_id)) if fenced or not node.fenced else None
@@ -269,8 +269,8 @@ async def respond_each(
     names: Sequence[str],
     work: Callable[[ItemT], Awaitable[Response]],
 ) -> list[Response]:
-    """Run `work` for each topic or resource of a request in turn. Each response has the item's fields `names`, and the
-    result or the error.
+    """Run `work` for each topic or resource of a request in turn, and return one response for each. A response holds
+    the result or the error, plus the fields listed in `names`, which are copied from the request item.
 
     While there is no controller, the code is NOT_CONTROLLER, which Java clients retry.
     """

@@ -219,7 +219,10 @@ def _described(found: transactions_pb2.DescribeTransactionResponse) -> dict[str,
 async def _chosen(
     found: Sequence[transactions_pb2.TransactionListing], request: requests.ListTransactions
 ) -> list[transactions_pb2.TransactionListing]:
-    """Apply the request's filters. Raise InvalidArgument if its pattern is invalid."""
+    """Filter transactions by the producer ids, duration and id pattern of a ListTransactions request.
+
+    Raise InvalidArgument if the pattern is invalid.
+    """
     pattern = None
     if request.transactional_id_pattern:
         try:

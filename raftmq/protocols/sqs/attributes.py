@@ -78,7 +78,10 @@ class Queue:
 
     @property
     def settings(self) -> QueueSettings:
-        """The settings behind the attributes. Policies do not change them, so CreateQueue can be repeated."""
+        """The queue group settings that implement the SQS attributes, without the effect of policies.
+
+        Ignoring policies lets a client repeat CreateQueue with the same attributes.
+        """
         return self.group.own_settings
 
     @property
@@ -182,8 +185,10 @@ def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mappi
 def changed(
     settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
 ) -> tuple[QueueSettings, Label]:
-    """Return the settings and the label with the attributes `given` applied, in the form that the cluster supports.
-    Raise SqsError if one is invalid."""
+    """Apply the SQS attributes `given`, and return the new queue group settings and stored SQS metadata (`label`).
+
+    The result is in the form that `cluster_version` supports. Raise SqsError if an attribute is invalid.
+    """
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
@@ -309,7 +314,8 @@ def takes_dead_letters(target: Queue, source: str) -> bool:
 
 
 def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
-    """Return the label with exactly these tags. Raise SqsError if they exceed the limits."""
+    """Return a copy of a queue's stored SQS metadata with its tags replaced. Raise SqsError if they exceed the limits.
+    """
     if len(tags) > TAGS_MAX:
         raise SqsError("InvalidParameterValue", f"Too many tags added for queue {queue}.")
     if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):

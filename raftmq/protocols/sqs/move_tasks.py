@@ -168,7 +168,8 @@ def _acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
 
 
 async def _moved(session: Session, source: Queue, move: Move) -> int:
-    """Derive the task's progress from the group's acknowledgement count, which needs no metadata change.
+    """Return how many messages a move task has moved, from the acknowledgements on its source queue since it began.
+    Counting this way needs no metadata change.
 
     It includes messages that other clients delete.
     """

@@ -73,7 +73,7 @@ async def create_queue(session: Session, params: Json) -> Json:
 def _first(
     session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str], defaults: QueueSettings
 ) -> tuple[QueueSettings, Label]:
-    """Return the settings and the label of a new queue."""
+    """Return the queue group settings and stored SQS metadata of a new queue with these attributes and tags."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
     settings, label = attributes.changed(defaults, label, given, _version(session))
@@ -299,7 +299,8 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
 
 
 async def set_queue_attributes(session: Session, params: Json) -> Json:
-    """Update the group's settings and then the label, each conditional on the version read.
+    """Handle SetQueueAttributes: update the queue group's settings, and then the stored SQS metadata. Each write is
+    conditional on the version that was read.
 
     Everything is validated first.
     """

@@ -329,7 +329,7 @@ def attributes_as_json(attributes: Attributes) -> Json:
 
 
 def moved(record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: Seals) -> types_pb2.Record:
-    """Return a dead letter as a new message with the given MessageId.
+    """Copy a dead letter into a new record with the given MessageId, for a message move task.
 
     Of the headers that the new seal protects, it keeps only those among the verified `system` headers.
     """

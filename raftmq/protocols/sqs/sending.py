@@ -147,15 +147,18 @@ def outgoing(
 
 
 def _own_delay_ms(queue: Queue, delay_s: int | None) -> int:
-    """Return the delay to write into a record, or 0 to leave it to the group. A DelaySeconds of 0 overrides the group's
-    delay with a time in the past, so that the message is due at once even if the leader's clock is slightly behind."""
+    """Return the delivery delay to write into a record, or 0 to use the queue group's default delay.
+
+    A DelaySeconds of 0 overrides that default with a time in the past, so that the message is due at once even if the
+    leader's clock is slightly behind.
+    """
     if not queue.group.settings.delay_ms:
         return 1000 * (queue.label.delay_s if delay_s is None else delay_s)
     return 0 if delay_s is None else 1000 * (delay_s or -1)
 
 
 async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
-    """Store `messages`, and complete their results. This can raise RaftmqError."""
+    """Append `messages` to the queue's topic, and fill in each one's SendMessage result. This can raise RaftmqError."""
     together = [messages[0].result.get("MessageId", "")] * len(messages)
     for partition, positions in by_partition(queue, [message.record for message in messages], together).items():
         some = [messages[position] for position in positions]

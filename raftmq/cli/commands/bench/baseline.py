@@ -75,7 +75,10 @@ class Floors:
 
 
 async def measure(directory: Path, seconds: float) -> Floors:
-    """Run each of the six measurements for `seconds`, one after another. Files are created in `directory`."""
+    """Measure this machine's raw gRPC latency, gRPC throughput and disk sync latency.
+
+    The six measurements run one after another, for `seconds` each. Files are created in `directory`.
+    """
     (port,) = free_ports(1)
     async with working([Echo(port)]) as (server,):
         server.begin()
@@ -157,7 +160,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
 
 @frozen
 class Echo:
-    """A load that runs a gRPC echo server on a loopback port until the end signal."""
+    """A benchmark workload that runs a gRPC echo server on a loopback port until it is told to stop."""
 
     port: int
 

@@ -281,7 +281,10 @@ async def _read(consumer: Consumer, consumed: ConsumeResults) -> None:
 async def _read_until_signalled(
     reading: asyncio.Task[None], signals: Signals, consumed: ConsumeResults, already: int
 ) -> None:
-    """Wait until all records below the stop signal's end offsets are read. Raises the errors of `reading`."""
+    """Wait for the stop signal, and then until the consumer has reached the end offsets that the signal carries.
+
+    An error of the consumer task `reading` is re-raised.
+    """
     ending = asyncio.ensure_future(signals.ending.wait())
     await asyncio.wait((reading, ending), return_when=asyncio.FIRST_COMPLETED)
     ending.cancel()

@@ -87,7 +87,7 @@ def warm_up(setting: Setting) -> float:
 
 
 async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
-    """Check the results of a load on a topic that was empty before."""
+    """Check that no record failed, and that the initially empty topic holds the acknowledged number of records."""
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
         await counted(cluster, topic, produced.acknowledged, produced.unknown),

@@ -149,7 +149,10 @@ def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
 
 
 def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
-    """Check that the queue group's done count equals the acknowledged messages, plus at most the uncertain ones."""
+    """Check that the broker counted as many acknowledgements as the workers did.
+
+    The broker's count may be higher by the number of acknowledgements whose outcome is unknown.
+    """
     done = sum(partition.acked for partition in counts)
     passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
     return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")

@@ -109,7 +109,7 @@ def judge(
 
 
 def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
-    """Build the history for the property checks.
+    """Convert the sent and consumed records to the history that is checked for loss, duplicates and reordering.
 
     Each key counts as a client with ordered records, and an altered record counts as one that was never sent.
     """
@@ -131,7 +131,7 @@ def _compared(replicas: Sequence[Replica]) -> str:
 
 
 def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
-    """Describe the replicas that their nodes do not report, and those that are empty."""
+    """Return one problem description for each replica that is empty or missing from its node's report."""
     known = {(replica.node, replica.partition) for replica in replicas}
     partitions = sorted({partition for _, partition in known})
     silent = [

@@ -199,7 +199,7 @@ class Demo:
         return read, loop.time() - began
 
     async def _compare_replicas(self, client: Client) -> Sequence[Replica]:
-        """Poll every node's chain hashes until all report the same log indexes or the time is up.
+        """Return the log index and log checksum of every replica, polling until the indexes agree or the time is up.
 
         A node that has just come back may not respond yet, or may not know the topic's name until it has caught up.
         """

@@ -1,4 +1,4 @@
-"""``raftmq demo flash-sale`` offers ten times the load that workers can process to a topic with a depth limit.
+"""``raftmq demo flash-sale`` sends ten times the load that workers can process to a topic with a backlog limit.
 
 buyers, 10 x the rate ──> topic, at most so deep ──> workers, at their own rate
           <── QUEUE_FULL, come again ──┘
@@ -201,7 +201,7 @@ class FlashSale:
                 )
 
     def _depth(self) -> int:
-        """Return the depth of the deepest partition, according to the nodes' metrics."""
+        """Return the largest backlog of any partition, in records, according to the nodes' metrics."""
         deepest = 0.0
         for node in self._cluster.config.nodes:
             with urllib.request.urlopen(f"http://{node.host}:{node.http_port}/metrics", timeout=10) as answer:

@@ -1,4 +1,4 @@
-"""Creates the users and ACL rules of an access plan that the cluster does not have yet.
+"""Creates the users and ACL rules from a RabbitMQ export that the cluster does not have yet.
 
 An existing password is never replaced. Users are created before their rules, and deny rules before the others, so an
 interrupted import never leaves a user with more permissions than planned.
@@ -22,7 +22,7 @@ DEFAULT_ADMINISTRATOR = "admin"
 
 
 async def import_access(client: Client, plan: AccessPlan, result: ImportResult, *, dry_run: bool) -> None:
-    """Import the plan, and count what was done in `result`. Raises RaftmqError.
+    """Create the RabbitMQ users and permissions in `plan`, and count them in `result`. Raises RaftmqError.
 
     If the caller may not manage users, or the cluster is too old or too full, that is reported in the plan's omissions,
     so that the queues and exchanges can still be imported.
@@ -73,7 +73,9 @@ def _grants(rules: Iterable[AccessRule]) -> set[_Grant]:
 
 
 def _privileged(names: list[str], plan: AccessPlan, present: AccessRules, granted: set[_Grant]) -> list[str]:
-    """Return the new users whose names already have more permissions than planned, as a certificate's name may.
+    """Return the users to import whose names already have more permissions in this cluster than the import grants.
+
+    This can happen if a client certificate has the same name.
 
     RabbitMQ's administrators are exempt, because they were trusted with everything there.
     """

@@ -1,4 +1,4 @@
-"""Creates the objects in an import plan that the cluster does not have yet.
+"""Creates the queues, exchanges and other objects from a RabbitMQ export that the cluster does not have yet.
 
 Nothing is removed, so a complete or partial import can be repeated. Existing objects are kept, and compared in the same
 way as the AMQP listener compares declarations. One that differs is not the object that the file describes, so it gets
@@ -54,7 +54,7 @@ Change = Callable[[], Awaitable[object]]
 
 @dataclass
 class ImportResult:
-    """The result of an import. Each counter is keyed by `KINDS`."""
+    """Counts the objects that a RabbitMQ import created, altered or found, by kind of object (see `KINDS`)."""
 
     made: Counter[str] = field(default_factory=Counter)
     altered: Counter[str] = field(default_factory=Counter)
@@ -67,7 +67,7 @@ class ImportResult:
 
 @frozen
 class _Existing:
-    """What the cluster had before the import, keyed by broker name."""
+    """The topics, queue groups and exchanges that the cluster had before the import, keyed by their raftmq names."""
 
     topics: dict[str, TopicDescription]
     groups: dict[str, QueueSettings]
@@ -79,7 +79,7 @@ class _Existing:
 async def carry_out(
     client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
 ) -> ImportResult:
-    """Import the plans, and add whatever is skipped to their lists of omissions. Raises RaftmqError."""
+    """Create the RabbitMQ objects in `plans`, and note each skipped object in its plan. Raises RaftmqError."""
     groups = await client.queues.list_groups()
     existing = _Existing(
         {topic.name: topic for topic in await client.admin.list_topics()},
@@ -179,7 +179,9 @@ class _Import:
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
     def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
-        """Return the changes that apply its policies to an existing queue, which an application may have declared."""
+        """Return the calls that apply the imported policies to an existing queue, which an application may have
+        declared.
+        """
         if queue.governed == queue.declared:
             return []
         if settings is None or not topic.amqp_settings:  # a policy could remove other clients' messages

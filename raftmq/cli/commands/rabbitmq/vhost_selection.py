@@ -49,7 +49,10 @@ async def existing_vhosts(client: Client) -> set[VirtualHost]:
 async def destinations_of_import(
     client: Client, definitions: Definitions, vhosts: dict[str, VirtualHost], vhost: str | None, into: str | None
 ) -> tuple[dict[str, VirtualHost], list[VirtualHost]]:
-    """Adapt the selected `vhosts` to the cluster, and return them with those to create. Raises CommandError."""
+    """Return the destination of each RabbitMQ virtual host to import, and the virtual hosts that must be created.
+
+    Raises CommandError if the queues of a new virtual host may already have been imported into ``/``.
+    """
     existing = await existing_vhosts(client)
     new = [one for one in vhosts.values() if one not in existing]
     if into is not None or not new:
@@ -64,7 +67,7 @@ async def destinations_of_import(
 
 
 def earlier_import(definitions: Definitions, vhost: str | None, queues: Collection[str]) -> str | None:
-    """Return the virtual host that an earlier release would select, if it was evidently imported into ``/``.
+    """Return the RabbitMQ virtual host whose queues an older raftmq release imported into ``/``, or None.
 
     That is the case if the cluster's `queues` include one that only this virtual host has in the file, and none that
     only others have.
@@ -80,7 +83,7 @@ def earlier_import(definitions: Definitions, vhost: str | None, queues: Collecti
 
 
 def _reject_duplicates(definitions: Definitions, new: list[VirtualHost], queues: set[str]) -> None:
-    """Raise CommandError if a virtual host that is about to be created may have been imported into ``/``."""
+    """Raise CommandError if a virtual host to be created has a queue that an earlier import may have put in ``/``."""
     in_default = queues - {DEFAULT_VHOST.broker_name(queue.name) for queue in definitions.queues if queue.vhost == "/"}
     names = {vhost.name for vhost in new}
     for queue in definitions.queues:

@@ -99,8 +99,10 @@ class Directory:
     # -- queries -----------------------------------------------------------------------------------------------------
 
     def home(self, queue: str) -> Home | None:
-        """Return the location of a queue on another node. If several nodes claim the name, return the newest
-        queue's."""
+        """Return the node and declaration of a transient queue on another node, or None if there is none.
+
+        If several nodes have a queue of this name, the newest queue wins.
+        """
         found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
         return max(found, key=lambda home: (home.born, home.node), default=None)
 

@@ -88,7 +88,8 @@ class DirectoryGossip:
             link.task = self._context.spawn(self._run(node, link))
 
     def announce(self, key: Key) -> None:
-        """Send a changed fact of this node to all peers with the next batch."""
+        """Queue a changed entry of this node's transient queue directory, to be sent to all peers with the next batch.
+        """
         for link in self._links.values():
             if link.version is not None:
                 link.changed[key] = None

@@ -175,8 +175,10 @@ def _default_policy(arn: str) -> str:
 
 @lru_cache(1_024)
 def topic_label(label: str) -> TopicLabel:
-    """Parse the SNS attributes stored in an exchange's label. Any other label gives a standard topic without
-    attributes."""
+    """Parse an SNS topic's attributes from the text that is stored with its exchange (the label).
+
+    Text that holds no valid SNS attributes gives a standard topic with the defaults.
+    """
     try:
         return TopicLabel.model_validate_json(label[len(SNS) :] if label.startswith(SNS) else "{}")
     except ValidationError:

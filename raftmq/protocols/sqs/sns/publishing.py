@@ -151,7 +151,7 @@ def _raw_record(message: Message) -> types_pb2.Record:
 
 
 def _queue(image: MetadataImage, name: str) -> Queue:
-    """Return a binding's queue. A topic that is not a queue is treated as a standard queue without attributes."""
+    """Return the SQS queue `name` to deliver to. A plain raftmq topic counts as a standard queue without attributes."""
     topic = image.topics[name]
     return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
 
