@@ -110,7 +110,7 @@ class RetryNotifier:
 
 
 def certificates(cluster: ClusterConfig) -> Path | raftmq.Tls | None:
-    """Return the `tls` argument for ``raftmq.connect`` on a machine with the cluster's files.
+    """Return the TLS certificates for ``raftmq.connect`` that the cluster's configuration names, or None.
 
     While the cluster moves to TLS, this is None as long as some node accepts only plain text.
     """
@@ -174,7 +174,7 @@ class Target:
 
     @asynccontextmanager
     async def look_up(self) -> AsyncIterator[Client]:
-        """Open a client for requests that only read. After `LOOK_UP_S` seconds without an answer, raise the reason."""
+        """Open a client for read-only requests, and raise the most informative error after `LOOK_UP_S` seconds."""
         reasons: list[RaftmqError] = []
         try:
             async with asyncio.timeout(LOOK_UP_S), self.client(lambda error, _: reasons.append(error)) as client:

@@ -91,8 +91,11 @@ def _software(snapshot: Snapshot, node: int) -> str:
 
 
 def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription]) -> str:
-    """Describe the cluster version and, during an upgrade, which nodes it waits for and whether they can be rolled
-    back. Empty for a cluster that was just formed: it uses the newest version in a moment."""
+    """Format the cluster version for the status output, with the nodes that an upgrade is waiting for.
+
+    The line also says whether nodes can still be rolled back. It is empty for a cluster that was just formed, which
+    will use the newest version in a moment.
+    """
     if version.version == _NEW_CLUSTER and not (version.behind or version.unheard or version.hold):
         return ""
     known = {node.info.node_id: node.max_cluster_version for node in nodes}

@@ -382,7 +382,8 @@ class LocalCluster:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _found(self, node: NodeId) -> tuple[int, str | None]:
-        """Return the pid from a node's pid file and its configuration file, or None as the file if the pid is stale.
+        """Return the pid in a node's pid file, and the configuration file that this process uses (None for a stale
+        pid).
 
         Pid files outlive crashes and pids are reused, so only the command line identifies a process.
         """

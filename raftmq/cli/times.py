@@ -49,7 +49,7 @@ def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
 
 
 def _shown_at(local: datetime) -> datetime:
-    """Return when clocks first show `local` or, if daylight saving time skips it, when they are put forward.
+    """Convert a local time to UTC. A time that daylight saving time skips maps to the moment of the clock change.
 
     Python would read a time in the skipped hour as another time, an hour off.
     """

@@ -48,8 +48,10 @@ class _SurveyCollector:
         self.errors: list[RaftmqError] = []
 
     async def ask(self, channel: NodeChannel, node: int = 0) -> str:
-        """Request the cluster description from the node behind `channel`, or from `node` through it. Return why there
-        was no response, or "" on success. Raises PreconditionFailed if the node belongs to another cluster.
+        """Request one node's description of the cluster. Return "" on success, or else the reason for the failure.
+
+        If `node` is given, the node behind `channel` forwards the request to it. Raises PreconditionFailed if the node
+        belongs to another cluster.
         """
         describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(

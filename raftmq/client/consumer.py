@@ -185,8 +185,8 @@ class Consumer:
         return self._last
 
     def _note_position(self, end: int = 0) -> None:
-        """Store the consumer's position within the current batch in its fetcher, or `end` if the batch is fully
-        consumed.
+        """Update the current partition's position to just after the last record returned, or to `end` if that is
+        higher.
         """
         if self._current is not None and self._last is not None:
             self._current.position = max(self._current.position, self._last.offset + 1, end)

@@ -407,7 +407,10 @@ class Producer:
         return self._sticky
 
     def _next_sticky(self, present: int) -> int:
-        """Return the partition after `present`, skipping those without a leader unless none has one."""
+        """Return the next partition for records without a key, in round-robin order after `present`.
+
+        Partitions without a leader are skipped, unless none has a leader.
+        """
         turn = [(present + step) % self._partitions for step in range(1, self._partitions + 1)]
         image = self._router.metadata.image
         return next((p for p in turn if image.leader(self.topic, p).node_id is not None), turn[0])

@@ -440,9 +440,7 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add the messages of a response to the buffer, and return the surplus that the application will not
-        need soon.
-        """
+        """Add received messages to the prefetch buffer, and return the surplus that the application will not need soon."""
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()
@@ -555,7 +553,8 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Let the next worker take over now if the group has a single active worker.
+        """Give up this worker's place in a queue group with a single active consumer, so that the next one takes over
+        now.
 
         If this fails, the next worker takes over a few seconds later.
         """

@@ -122,7 +122,7 @@ class QueueCounts:
 
     @property
     def backlog(self) -> int:
-        """The number of unfinished messages, including those that the group has not seen yet."""
+        """The number of unfinished messages in any state, including records that the queue group has not read yet."""
         return self.ready + self.waiting + self.leased + self.delayed + self.parked + self.unseen
 
 

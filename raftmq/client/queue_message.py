@@ -396,7 +396,10 @@ class QueueMessage:
 async def ack_and_publish(
     messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
 ) -> AckReceipt:
-    """Implement `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be redelivered."""
+    """Atomically acknowledge `messages` and publish `records`, for `QueueWorker.ack_and_publish`.
+
+    The worker stops tracking messages that are settled or may be redelivered.
+    """
     check_loop("the message", messages[0].delivery.lease.loop)
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)

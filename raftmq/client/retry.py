@@ -33,7 +33,7 @@ class RetryPolicy:
     on_wait: OnWait | None = field(default=None, repr=False, compare=False)
 
     def retrying(self, judge: RetryCheck, *, timeout_ms: int, began: float | None = None) -> AsyncRetrying:
-        """Return a retry loop that runs until an attempt succeeds, `judge` rejects an error, or time runs out.
+        """Return a loop that retries while the predicate `judge` finds the error retriable, for up to `timeout_ms`.
 
         If the next attempt would start after `timeout_ms`, the last error is raised immediately. `began` is the time of
         the first attempt, if that was made earlier.
@@ -62,7 +62,7 @@ class RetryPolicy:
         )
 
     async def call(self, attempt: Callable[[], Awaitable[Result]], judge: RetryCheck, *, timeout_ms: int) -> Result:
-        """Return the result of the first successful attempt. See `retrying`.
+        """Run `attempt` with retries and back-off, and return its first successful result. See `retrying`.
 
         Almost every first attempt succeeds, and setting up the retry loop costs as much as handling a small response.
         So the first attempt runs outside the loop. If it fails, its error is replayed as the loop's first attempt.

@@ -160,7 +160,10 @@ class Table(Mapping[K, V]):
     # -- inside
 
     def _present(self) -> dict[K, tuple[Any, ...]]:
-        """Return the records, or raise the table's fatal error. Any thread may call this and copy the result."""
+        """Return the latest record of each key, or raise the error that stopped the table.
+
+        Any thread may call this and copy the result.
+        """
         if self._error is not None:
             raise self._error.copy() from self._error.__cause__
         if self._task is None:

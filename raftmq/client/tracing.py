@@ -209,7 +209,7 @@ def about_record(topic: str, partition: int, offset: int) -> dict[str, Any]:
 
 
 def joined(headers: Headers, more: Headers) -> Headers:
-    """Return `headers` plus `more`, or `headers` alone if it already has one of those names or would get too long."""
+    """Append the trace headers `more` to a record's `headers`, unless a name clashes or there would be too many."""
     try:
         names = {name for name, _ in headers}
     except (TypeError, ValueError):

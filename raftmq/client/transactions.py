@@ -132,7 +132,7 @@ class Transaction:
         return await self._user.producer(topic)
 
     def _take(self, message: QueueMessage) -> None:
-        """Add `message` to the transaction, as `ack` describes. Any thread may call this."""
+        """Register a queue message to be acknowledged when the transaction commits. Any thread may call this."""
         if not isinstance(message, QueueMessage):
             raise InvalidArgument(f"only a queue message can be acknowledged, not {message!r}", field="message")
         message._join_transaction()

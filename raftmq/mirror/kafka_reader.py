@@ -147,7 +147,10 @@ class KafkaReader:
             stream.changed.set()
 
     def _poll(self, streams: dict[Partition, _Stream]) -> dict[_Stream, tuple[Slice, Exception | None]]:
-        """Assign `streams` to the consumer, and return what it has fetched for each. This runs in the thread."""
+        """Assign the partitions in `streams` to the Kafka consumer, poll it once, and return the records of each.
+
+        This runs in the polling thread.
+        """
         if ended := [key for key, stream in self._assigned.items() if streams.get(key) is not stream]:
             self._consumer.incremental_unassign([TopicPartition(*key) for key in ended])
             self._assigned = {key: stream for key, stream in self._assigned.items() if streams.get(key) is stream}

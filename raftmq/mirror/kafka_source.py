@@ -108,7 +108,10 @@ class KafkaSource:
         return {name: f"Kafka cluster {self._cluster_id}, topic id {one.topic_id}" for name, one in described.items()}
 
     def _settings(self, topic: str, entries: Mapping[str, Any]) -> dict[str, Value]:
-        """Translate a topic's configs. Those that take effect in raftmq are copied even if they are broker defaults."""
+        """Translate a Kafka topic's configs to raftmq's topic settings.
+
+        Configs that take effect in raftmq are copied even if they are broker defaults.
+        """
         configs: dict[str, str] = {}
         for name, entry in entries.items():
             is_own = kafka_admin.ConfigSource(entry.source) is kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG
@@ -145,7 +148,10 @@ class KafkaSource:
         return Slice(end)
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
-        """Return the offsets without their metadata, which confluent-kafka can return with stray bytes at its end."""
+        """Return Kafka's consumer groups with their committed offsets in `topics`.
+
+        Offset metadata is omitted, because confluent-kafka can return it with stray bytes at its end.
+        """
 
         async def describe(group: Any) -> SourceGroup:
             request = [confluent_kafka.ConsumerGroupTopicPartitions(group.group_id)]

@@ -134,6 +134,9 @@ class PartitionCopier:
 
 
 def _content(record: types_pb2.Record) -> tuple[object, ...]:
-    """Return what identifies a record. The time is in seconds, because compaction rounds append times."""
+    """Return the key, value, headers and timestamp by which a copied record is compared with its source.
+
+    The timestamp is in seconds, because log compaction rounds append times.
+    """
     headers = [(header.name, header.value) for header in record.headers]
     return record.key, record.value, headers, timestamp_of(record, 0) // 1000

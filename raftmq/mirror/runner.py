@@ -88,7 +88,7 @@ class Mirror:
             raise group.exceptions[0] from None
 
     async def _pass(self, tasks: asyncio.TaskGroup) -> bool:
-        """Copy everything except records once, and return whether the mirror is finished.
+        """Synchronize topics, settings and group offsets with the source once. Return whether the mirror is finished.
 
         The lag is reported last, so that a recent report means that the groups' positions are recent too.
         """
@@ -112,7 +112,8 @@ class Mirror:
     # -- topics ------------------------------------------------------------------------------------------------------
 
     async def _follow_topics(self, tasks: asyncio.TaskGroup) -> bool:
-        """Create, alter, start and stop topics. Return False if none is left to copy.
+        """Create and alter mirrored topics to match the source, and start or stop copying them. Return False if no
+        topic is left to copy.
 
         The destination is asked first, so that a promotion ends the mirror even if the source is lost.
         """

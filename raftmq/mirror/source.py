@@ -107,10 +107,15 @@ class Source(Protocol):
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]: ...
 
     def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
-        """Yield the partition from `offset` on. The generator ends whenever the log may have been truncated."""
+        """Yield a partition's records in chunks from `offset` on. The generator ends if the log may have been
+        truncated.
+        """
 
     async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
-        """Return the unacknowledged queue messages in [`first`, `end`), a range that was deleted from the log."""
+        """Return the unacknowledged queue messages that the source still holds for the offsets [`first`, `end`).
+
+        These offsets have already been deleted from the source's log.
+        """
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]: ...
 

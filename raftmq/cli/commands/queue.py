@@ -305,7 +305,7 @@ class DeadLetters:
             raise typer.BadParameter("requires --partition, because offsets are per partition", param_hint="--offset")
 
     def change(self, topic: str, group: str, maximum: int, **times: datetime | None) -> dict[str, Any]:
-        """Return this selection of dead letters in the form that a dry-run plan request takes."""
+        """Return the dead-letter filter options as the arguments of a dry-run request."""
         chosen = {"offsets": self.offset, "reason": self.reason or None, "error_contains": self.error_contains, **times}
         return {"topic": topic, "group": group, "partition": self.partition, "filter": chosen, "max_messages": maximum}
 

@@ -307,7 +307,10 @@ def delete_records(
 
 
 def _kept_from(bounds: PartitionOffsets, offset: int | None) -> int:
-    """Return a partition's first offset to keep: `offset`, or else that of the requested time, or else the end."""
+    """Return the first offset to keep when deleting a partition's old records.
+
+    This is `offset` if it is given, or else the offset at the requested time, or else the high watermark.
+    """
     wanted = bounds.offset_appended_at if offset is None else offset
     return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
 

@@ -81,7 +81,10 @@ def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, f
 
 
 def find(names: Sequence[str], key: str) -> str | None:
-    """Return the column that `key` names, ignoring spaces and case if necessary, or None unless exactly one matches."""
+    """Return the CSV column name that matches `key`, or None if there is no unique match.
+
+    If no name matches exactly, surrounding spaces are ignored, and then case.
+    """
     if key in names:
         return key
     for fold in (str.strip, lambda name: name.strip().casefold()):

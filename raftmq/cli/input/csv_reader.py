@@ -135,7 +135,9 @@ class CsvTable:
         return self._parse(text)
 
     def _decide_quoting(self, *, final: bool) -> list[dict[str, str]]:
-        """Return the rows of the buffered lines once it is clear whether quotes enclose fields."""
+        """Detect whether the file uses CSV quoting, and parse the buffered lines. Return [] while that is still
+        unclear.
+        """
         assert self._layout is not None
         assert self._columns is not None
         delimiter, first = self._layout.delimiter, self._line - len(self._undecided) + 1

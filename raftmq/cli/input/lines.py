@@ -154,7 +154,9 @@ class _ReadAheadQueue:
         self._is_left = False
 
     def put(self, item: Item) -> bool:
-        """Wait for room, then add an item. Returns False if no more items are needed. Called by the thread."""
+        """Add an item from the file-reading thread, blocking while the queue is full. Return False if reading should
+        stop.
+        """
         self._slots.acquire()
         if self._is_left:
             return False

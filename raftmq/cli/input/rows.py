@@ -18,7 +18,7 @@ InputFormat = Literal["text", "json", "csv"]
 
 
 class Parser(NamedTuple):
-    """Converts the lines of one file into records. Both functions raise RowError."""
+    """The two functions that convert the lines of one input file into records. Both can raise RowError."""
 
     take: Callable[[bytes], list[Row]]
     """Reads the next line, and returns the records that it completes."""

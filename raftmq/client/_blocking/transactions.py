@@ -38,7 +38,7 @@ class BlockingTransaction(Facade[Transaction]):
     commit_offsets = waited(Transaction.commit_offsets)
 
     def __init__(self, thread: LoopThread, inner: Transaction, reading: Sequence[Waited[Any]]) -> None:
-        """Wrap `inner`. `reading` holds the iterators over the transaction's consumer."""
+        """Wrap the asynchronous transaction `inner`. `reading` holds the blocking iterators over its consumer."""
         super().__init__(thread, inner)
         self._reading = reading
         self._posts: deque[_PostedRecord] = deque()

@@ -101,7 +101,7 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """Return the offset after the next record, or after the batch if that record is its last."""
+        """Return the offset to commit once the next record is processed, which is the batch's end for its last record."""
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
@@ -129,7 +129,7 @@ class Owned:
         return True
 
     def go_on_from(self, former: Owned) -> None:
-        """Skip the records that this member processed before it lost the partition."""
+        """Skip the records that this group member had already processed when it was last assigned this partition."""
         self.former = former
         self.done = max(self.done, former.settled)
 

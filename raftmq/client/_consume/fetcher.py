@@ -159,7 +159,7 @@ class PartitionFetcher:
         return bool(self._ready) or self._heard_at > since
 
     def take(self) -> ConsumedBatch | None:
-        """Return the next batch as `take_fetched` does, with all of its record objects built."""
+        """Return the next fetched batch with all of its record objects built, or None if no batch is ready."""
         fetched = self.take_fetched()
         if fetched is None:
             return None
@@ -298,8 +298,9 @@ class PartitionFetcher:
         return 0 < self._topic_id < present
 
     def _after_trim(self, error: OffsetOutOfRange) -> broker_pb2.FetchResponse:
-        """Handle an out-of-range offset: skip to the log start offset if the records were removed and `on_trimmed`
-        allows it, and raise `error` otherwise.
+        """Skip to the log start offset if the records at the fetch offset were deleted, for example by retention.
+
+        Raises `error` if the offset is out of range for another reason, or if `on_trimmed` does not allow skipping.
         """
         start = error.metadata.get("log_start_offset", "")
         if not (self._settings.skip_trimmed and start.isdecimal() and self._fetch_offset < int(start)):

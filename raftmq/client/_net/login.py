@@ -92,8 +92,7 @@ class Session:
             await self._signing_in.result()
 
     async def refused(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
-        """Re-authenticate after a node rejected the credentials `shown`, and return whether there are new ones to retry
-        with.
+        """Log in again after a node rejected the credentials `shown`. Return whether new credentials are now available.
 
         Raises the error that prevents the login.
         """

@@ -48,7 +48,8 @@ class ClusterClock:
         """How far the cluster's time is ahead of ``elapsed_ms``, or None until a node has reported the time."""
 
     def synchronize(self, time_ms: int, asked_ms: float) -> None:
-        """Synchronize with a node whose clock showed `time_ms` for a request sent at `asked_ms` (by ``elapsed_ms``).
+        """Set the estimated cluster time from a node's timestamp, `time_ms`. `asked_ms` is the local monotonic time
+        (``elapsed_ms``) at which the request was sent.
 
         This clock is then never behind the node's, and ahead by at most the round trip, so a delayed record is never
         delivered early. A `time_ms` of 0 means that the node's version does not report the time.
@@ -341,8 +342,7 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request to the partition leader once, in a unary call or, with `stream`, on the shared stream.
-        """
+        """Send a Produce request to the partition leader once, in a unary call or, with `stream`, on the shared stream."""
         topic, partition = request.topic, request.partition
         if not stream:
             return await self.to_partition(
@@ -387,8 +387,8 @@ class Router:
     async def to_any(
         self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
     ) -> Reply:
-        """Send a request to one node after another until it succeeds, `judge` rejects the error, or `timeout_ms`
-        passes.
+        """Try a request on one node after another until it succeeds or `timeout_ms` passes. The predicate `judge`
+        decides whether an error is retried.
 
         If `judge` allows a retry after a timeout, no node gets more than a third of the time. Raises the last error,
         unless that only says that a node is unreachable and another node gave a better reason.

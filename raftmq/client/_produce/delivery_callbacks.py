@@ -38,9 +38,7 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Pass `end`, a record's receipt or error, to its delivery callback, and call `is_told` when that has
-        finished.
-        """
+        """Call a record's delivery callback with its receipt or error (`end`), and call `is_told` once it has finished."""
         result: object = None
         try:
             if callback is not None:

@@ -457,7 +457,9 @@ class PartitionSender:
         return batch
 
     def _lingers(self, batch: ProducerBatch) -> bool:
-        """Return whether the open batch may still wait for records. If so, a timer will end its wait."""
+        """Return whether an unsent batch is still within ``linger_ms``, and if so, set a timer for the end of that
+        time.
+        """
         left_s = batch.created + self._settings.linger_ms / 1000 - self._loop.time()
         if left_s > 0 and self._linger is None:
             self._linger = self._loop.call_later(left_s, self._lingered)

@@ -60,7 +60,7 @@ class MessageSource(Protocol):
         """Stop counting processed messages against the prefetch limit."""
 
     def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
-        """Acknowledge `messages` in the background. `report` receives each of them once, alone or with others."""
+        """Acknowledge `messages` in the background, and pass each message's result to `report` exactly once."""
 
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         """Stop tracking messages whose acknowledgement has succeeded or failed."""

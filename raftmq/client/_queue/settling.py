@@ -277,8 +277,8 @@ class Settler:
     # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
 
     def take_acks(self) -> list[PendingSettle]:
-        """Take the pending acknowledgements for a poll that is sent now, so that the leader writes one log entry for
-        both.
+        """Remove and return the pending acknowledgements, to be piggybacked on a Receive request. The leader then
+        writes one log entry for both.
 
         The caller must pass them to `acked` or `not_acked`.
         """
@@ -325,8 +325,9 @@ class Settler:
                 await asyncio.sleep(0)
 
     def _wake(self) -> None:
-        """Send pending settlements two event loop iterations from now, so that a poll in the next one can carry
-        them.
+        """Schedule the pending acknowledgements and other settlements to be sent two event loop iterations from now.
+
+        The delay lets a Receive request in the next iteration carry them instead.
         """
         if not self._is_due:
             self._is_due = True

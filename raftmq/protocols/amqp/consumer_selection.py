@@ -157,7 +157,7 @@ class SingleActiveConsumer(ConsumerRotation):
             self._active = self._successor
 
     def _serving(self) -> QueueConsumer | None:
-        """Return the active consumer, or None during a handover."""
+        """Return the single active consumer, or None while a consumer of higher priority waits to take over from it."""
         active, successor = self._active, self._successor
         if self._preempts and active is not None and successor is not None and successor.priority > active.priority:
             if active.unsettled:

@@ -269,8 +269,10 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
-        """Return whether messages that a consumer rejects are kept (parked) instead of dropped. A declared queue that
-        parks messages only because of its delivery limit drops the rejected ones."""
+        """Return whether messages that a consumer rejects are kept as dead letters (parked) instead of dropped.
+
+        A declared queue that parks messages only because of its delivery limit drops the rejected ones.
+        """
         settings = self._settings()
         if settings is None or settings.dead_letter_exchange:
             return True

@@ -99,7 +99,7 @@ class Envelope:
 
     @classmethod
     def parse(cls, whole: bytes) -> Envelope:
-        """Parse an envelope that was serialized by `whole`. Raise AmqpError if the bytes are malformed."""
+        """Parse a message's serialized exchange, routing key and properties. Raise AmqpError if they are malformed."""
         _, at = fields.read_short(whole, fields.read_short(whole, 0)[1])
         return cls(whole[:at], whole[at:])
 

@@ -64,7 +64,10 @@ class Source(Protocol):
     async def receive(
         self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
-        """Acknowledge `acks`, and lease messages. Repeating an `attempt` returns the same messages."""
+        """Acknowledge the lease tokens `acks`, and lease up to `count` new messages.
+
+        A retry with the same `attempt` id returns the same messages.
+        """
 
     async def leave(self, worker: str) -> None:
         """Cancel this worker's pending ``receive`` call on the source."""
@@ -232,8 +235,7 @@ class LeasedQueue(Queue):
         self._taken, self._received_s = 0, now
 
     def _can_carry_acks(self) -> bool:
-        """Return whether pending acknowledgements can be piggybacked on a receive call without overtaking earlier ones.
-        """
+        """Return whether pending acknowledgements can be piggybacked on a receive call without overtaking earlier ones."""
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 

@@ -70,7 +70,7 @@ class Outbox(ABC, Generic[ItemT]):
         return items, receipts
 
     async def _pause(self, error: RaftmqError, tries: int) -> None:
-        """Wait before a retry. Publishers that are blocked meanwhile receive the error as the reason."""
+        """Back off before retrying a batch. Publishers that are blocked meanwhile are given `error` as the reason."""
         self._context.stall_reason = error.message
         try:
             await asyncio.sleep(min(PAUSE_S * tries, PAUSE_MAX_S))

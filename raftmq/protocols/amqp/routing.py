@@ -132,7 +132,8 @@ class Routes:
         return None
 
     async def surely(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
-        """Return the route after catching up with the controller. Raise AmqpError if the exchange does not exist.
+        """Refresh this node's metadata from the controller, and then return a message's destination queues. Raise
+        AmqpError if the exchange does not exist.
 
         A node that is cut off from the controller waits, because a message wrongly found unroutable would be confirmed
         and lost.

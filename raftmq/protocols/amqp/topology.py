@@ -106,7 +106,7 @@ class Topology:
         return found
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
-        """Return the topic that remained when the queue of this name was deleted, if there is one."""
+        """Return the topic `key` if it was kept after its AMQP queue was deleted, or None otherwise."""
         topic = self._cluster.image.topics.get(key)
         return topic if topic is not None and shared_queues.was_deleted(topic, GROUP) else None
 
@@ -419,7 +419,10 @@ def _request(key: str, declared: Declaration) -> exchanges_pb2.DeclareExchangeRe
 
 
 def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
-    """Return the permissions needed to declare a queue. As with gRPC, an expiring durable one also needs `delete`."""
+    """Return the permissions needed to declare a queue.
+
+    A durable queue with ``x-expires`` also needs the permission `delete`, as it does over gRPC.
+    """
     required = [
         permissions.to_create(key, is_durable=declared.is_durable),
         *_dead_letter_permissions(VirtualHost.containing(key), declared),

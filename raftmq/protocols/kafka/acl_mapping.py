@@ -116,7 +116,7 @@ def check_creation(binding: AclBinding) -> None:
 
 
 def rule_of(binding: AclBinding) -> Rule:
-    """Return the rule with the one operation of a binding. Raises InvalidArgument if no rule has the same meaning."""
+    """Translate a Kafka ACL binding to a raftmq ACL rule. Raises InvalidArgument if there is no equivalent rule."""
     resource = _RESOURCES.get(binding.resource_type)
     if resource is None:
         raise InvalidArgument("the resource must be a topic, a group or the cluster")

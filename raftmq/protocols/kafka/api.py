@@ -63,7 +63,7 @@ class ApiKey(IntEnum):
 
 
 class Api:
-    """The request and response of one API, in the versions `first` to `last`.
+    """The request and response schemas of one Kafka API, for the protocol versions `first` to `last`.
 
     `fields` declares the fields of the request and then, after a line ``response:``, those of the response.
     """

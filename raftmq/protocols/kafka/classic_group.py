@@ -248,7 +248,7 @@ class ClassicGroup:
         return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
-        """Put `member` in the place of `known`, an earlier instance of the same client."""
+        """Replace the group member `known` with `member`, a newer instance of the same client, and keep its assignment."""
         if known.member_id != member.member_id:
             self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
         member.assignment = known.assignment

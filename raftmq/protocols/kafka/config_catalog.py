@@ -26,7 +26,10 @@ class ConfigSource(IntEnum):
 
 
 class StoredConfig(NamedTuple):
-    """A config that is stored as text. `default` is None if Kafka 4 has dropped it; it is then shown only if set."""
+    """Describes a Kafka topic config that has no raftmq setting and is stored as text.
+
+    `default` is None if Kafka 4 has dropped the config, which is then shown only if it is set.
+    """
 
     type: ConfigType
     pattern: str

@@ -106,7 +106,7 @@ class FetchHandler:
 
 
 async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Session) -> Response:
-    """Fetch the records. `by_log` names the topics that use LogAppendTime."""
+    """Answer a Fetch request, waiting for `min_bytes` of records. `by_log` names the topics that use LogAppendTime."""
     is_committed = request.isolation_level == READ_COMMITTED
     parts = [
         _Part(topic.topic, partition, _first_offset(partition), topic.topic in by_log, is_committed)
@@ -153,7 +153,7 @@ async def _read_all(parts: Sequence[_Part], max_bytes: int, session: Session) ->
 
 
 async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0) -> None:
-    """Add the available records to `part`, up to `max_bytes`. If that is used up, read only the partition's offsets."""
+    """Read up to `max_bytes` of one partition's records into `part`. If no bytes are allowed, read only its offsets."""
     fetch = broker_pb2.FetchRequest(
         topic=part.topic,
         partition=part.wanted.partition,

@@ -61,14 +61,14 @@ class GroupHandlers:
             task.cancel()
 
     def loaded(self, name: GroupName) -> ClassicGroup | None:
-        """Return the group, or None if this node is not its coordinator."""
+        """Return the state of a classic consumer group, or None if this node is not its coordinator."""
         try:
             return self.group(name)
         except GroupError:
             return None
 
     def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
-        """Return the group, or raise GroupError if this node is not its coordinator.
+        """Return the state of a classic consumer group. Raise GroupError if this node is not its coordinator.
 
         With `joins`, keep it even if it is empty.
         """

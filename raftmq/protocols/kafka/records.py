@@ -180,8 +180,11 @@ class RecordHandlers:
         return {"topics": await each_partition(request.topics, "partitions", lookup)}
 
     async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
-        """Return the offset and timestamp of the first record since `at_ms`, or of the newest, or None if there is
-        none. Raise NotLeader if another node leads the partition."""
+        """Find a record by timestamp for ListOffsets, and return its offset and timestamp, or None if there is none.
+
+        This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
+        Raise NotLeader if another node leads the partition.
+        """
         found = self._view.topic(topic)
         group = self._view.partition(found, bounds.partition).group
         by_log = has_time_of_append(found.settings.kafka_settings)

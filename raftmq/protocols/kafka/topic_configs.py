@@ -134,7 +134,7 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
 
 
 def _checked(name: str, text: str) -> str:
-    """Validate and return the value of a stored config."""
+    """Validate and normalize the value of a Kafka topic config that has no raftmq setting and is stored as text."""
     if not re.fullmatch(STORED[name].pattern, text):
         raise InvalidArgument(f"{text[:50]!r} is not a valid value for the topic config {name}")
     if name in ALWAYS_FALSE and text.lower() != "false":

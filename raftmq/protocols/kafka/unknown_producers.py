@@ -40,8 +40,10 @@ class UnknownProducers:
         self._lowest: dict[ProducerKey, _Rejection] = {}
 
     def may_resume(self, key: ProducerKey, sequence: int, now_s: float) -> bool:
-        """Return whether an unknown producer may resume at this batch, because it retries its lowest rejected sequence.
-        Call this for every batch, in order of arrival."""
+        """Return whether a producer that the partition has no state for may resume at this sequence number.
+
+        It may if it is retrying the lowest sequence that was rejected. Call this for every batch, in order of arrival.
+        """
         lowest = self._lowest.get(key)
         if lowest is None or sequence > lowest.sequence:
             return False

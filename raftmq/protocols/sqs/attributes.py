@@ -234,8 +234,10 @@ def _number(name: str, value: str) -> int:
 
 
 def _text(name: str, value: str, *, is_fifo: bool) -> str:
-    """Validate a queue attribute that has no raftmq setting, and return the text to store in the queue's label. The
-    text is empty if there is nothing to store."""
+    """Validate an SQS queue attribute that has no raftmq setting, and return the text to store for it.
+
+    The text goes in the queue's label, and is empty if there is nothing to store.
+    """
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():
@@ -314,8 +316,7 @@ def takes_dead_letters(target: Queue, source: str) -> bool:
 
 
 def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
-    """Return a copy of a queue's stored SQS metadata with its tags replaced. Raise SqsError if they exceed the limits.
-    """
+    """Return a copy of a queue's stored SQS metadata with its tags replaced. Raise SqsError if they exceed the limits."""
     if len(tags) > TAGS_MAX:
         raise SqsError("InvalidParameterValue", f"Too many tags added for queue {queue}.")
     if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):

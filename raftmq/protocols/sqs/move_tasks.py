@@ -356,7 +356,10 @@ def _until(move: Move, partition: int) -> int:
 def _by_destination(
     move: Move, messages: Sequence[queue_pb2.QueueMessage], seals: Seals
 ) -> dict[str, list[queue_pb2.QueueMessage]]:
-    """Group messages by destination. The key is empty for those without a verified source queue."""
+    """Group dead letters by the queue to move them to: the task's destination, or else each one's source queue.
+
+    The key is empty for messages that need a source queue but have no verified one.
+    """
     found: dict[str, list[queue_pb2.QueueMessage]] = {}
     for message in messages:
         source = records.system_headers(message.record, seals, message.append_time_ms).get(records.SOURCE)

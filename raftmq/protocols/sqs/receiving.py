@@ -149,7 +149,10 @@ class MessageFormatter:
         self._system = {*fields.texts(params, "AttributeNames"), *fields.texts(params, "MessageSystemAttributeNames")}
 
     def format(self, message: queue_pb2.QueueMessage) -> Json:
-        """Format a message. An attribute that says how to read its body is included even if it was not requested."""
+        """Convert a leased record to a message of a ReceiveMessage response.
+
+        The attribute that marks a base64 body or a tombstone is included even if it was not requested.
+        """
         record = message.record
         headers = records.system_headers(record, self._seals, message.append_time_ms)
         body, attributes = records.body_in(record)

@@ -216,8 +216,7 @@ def text_of(value: bytes | None) -> str | None:
 
 
 def body_in(record: types_pb2.Record) -> tuple[str, Attributes]:
-    """Return a record's value as an SQS message body and, if the value had to be converted, an attribute that says
-    how."""
+    """Return a record's value as an SQS message body, with an attribute that marks a base64 body or a tombstone."""
     if not record.HasField("value"):
         return "", {TOMBSTONE: ("String", b"true")}
     if (text := text_of(record.value)) is not None:
@@ -263,7 +262,7 @@ def message_id(
 
 
 def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
-    """Return a record's headers as message attributes, followed by `marks`, which say how its body was converted.
+    """Convert a record's headers to SQS message attributes, and append `marks` (the base64 or tombstone marker).
 
     Headers from other protocols become String or Binary. Those that cannot be attributes, and are not represented by
     the `system` headers, are listed in the attribute `OTHER_HEADERS`.

@@ -1,4 +1,4 @@
-"""The client context of an SQS or SNS request, with access to queues and their labels.
+"""The client context of an SQS or SNS request, with access to queues and their stored SQS metadata (labels).
 
 Calls are made as the client's user, so ACLs, quotas and the audit log apply as they do for gRPC.
 """
@@ -83,7 +83,7 @@ class Session(ClientContext):
         await self.context.cluster.catch_up(CATCH_UP_MS)
 
     async def queue(self, params: Json, *, fresh: bool = False) -> Queue:
-        """Return the queue that the request's `QueueUrl` names, as ``queue_named`` does."""
+        """Return the queue that the request's `QueueUrl` names, or raise SqsError or RaftmqError."""
         return await self.queue_named(name_in_url(fields.required(params, "QueueUrl")), fresh=fresh)
 
     async def queue_named(self, name: str, *, fresh: bool = False) -> Queue:

@@ -66,7 +66,7 @@ class BenchCluster:
     async def run(
         self, loads: Mapping[str, Load[OutcomeT]], others: Mapping[str, int] | None = None, warm_up: float = 0.0
     ) -> tuple[list[OutcomeT], Sequence[Usage]]:
-        """Run each load in its own process.
+        """Run each benchmark workload in its own process, and measure resource usage meanwhile.
 
         Returns their results, and the resource usage of these processes, the nodes and `others` (name and pid). Memory
         growth excludes the first `warm_up` seconds.

@@ -21,7 +21,7 @@ from raftmq.testing.history.statistics import Sample
 
 @dataclass(slots=True)
 class LatencySamples:
-    """The latency of each record in seconds, with the leader's breakdown of its own share."""
+    """The latency of each record in seconds, with the time that the leader spent queuing, syncing and replicating."""
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)

@@ -22,13 +22,13 @@ SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
 
 
 def document(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
-    """Return the full report, to be inserted between the markers of the page that explains it."""
+    """Format all benchmark results as a Markdown report for the documentation."""
     table = _table(COLUMNS, (part for result in results for part in split_row(row(result))))
     return f"These results of raftmq {version} were measured in one run on {day}, on {machine}; {note}.\n\n{table}"
 
 
 def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
-    """Return a table with a row per named result, to be inserted between the markers of the front page."""
+    """Format a Markdown table with one row per benchmark, for the front page of the documentation."""
     table = _table(SUMMARY_COLUMNS, (summary_row(name, result) for name, result in results))
     return f"{table}\n\nMeasured on {day}, in one run, on {machine}; {note}."
 

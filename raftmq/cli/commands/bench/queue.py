@@ -105,7 +105,7 @@ class QueueBenchmark:
 
 @frozen
 class Part:
-    """The results of one of the four parts of the queue benchmark."""
+    """The results of one part of the queue benchmark: throughput, lease memory, scheduled delivery or commit latency."""
 
     figures: Sequence[Figure]
     latencies: Sequence[Latency] = ()

@@ -109,7 +109,7 @@ def everything(
 
 
 def selection(seconds: float, kills: int, partitions: int, volume: int) -> Sequence[tuple[str, Benchmark]]:
-    """Return the names and benchmarks in the order in which they run."""
+    """Return the benchmarks of the full suite with their names, in the order in which they run."""
     sustained = SUSTAINED * seconds
     return (
         ("a plain Python program", plain(seconds / 4)),

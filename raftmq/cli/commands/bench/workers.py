@@ -65,7 +65,7 @@ class Signals:
 
 
 class Load(Protocol[Outcome]):
-    """The work that one worker process runs. Both the load and its result are pickled."""
+    """A benchmark workload that runs in its own process. Both the workload and its result are pickled."""
 
     async def run(self, signals: Signals) -> Outcome: ...
 
@@ -82,7 +82,7 @@ class _Signal(Enum):
 
 
 class Worker(Generic[OutcomeT]):
-    """A process that runs one load. `working` creates it."""
+    """A child process that runs one benchmark workload. The context manager `working` creates it."""
 
     def __init__(self, load: Load[OutcomeT]) -> None:
         self._connection, theirs = _CONTEXT.Pipe()

@@ -151,7 +151,7 @@ def _hold(
     evidence: str,
     violations: Sequence[str] = (),
 ) -> Check:
-    """Return a check that fails if there are `violations` or one of the `properties` does not hold."""
+    """Run the correctness checks `properties` on the demo's history. The result also fails if there are `violations`."""
     found = [check(history) for check in properties]
     return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)
 

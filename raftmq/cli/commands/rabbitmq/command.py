@@ -98,7 +98,10 @@ async def import_definitions(
 def _remarks(
     found: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
 ) -> tuple[Remarks, Remarks]:
-    """Collect what was skipped and what was changed. Names outside of "/" are followed by their virtual host."""
+    """Collect the objects that a RabbitMQ import skipped, and those that it changed, with the reasons.
+
+    Names outside of "/" are followed by their virtual host.
+    """
     left_out, changed = Remarks(), Remarks()
     parts: list[Plan | AccessPlan] = [*plans, access]
     for part in parts:

@@ -111,7 +111,10 @@ class Move:
             self._stored.clear()
 
     async def _store(self, deliveries: list[Delivery]) -> None:
-        """Store the deliveries. If any fails, acknowledge the stored ones and raise CommandError for the first."""
+        """Append messages from RabbitMQ to the raftmq topic.
+
+        If any fails, acknowledge the stored ones and raise CommandError for the first failure.
+        """
         receipts: list[asyncio.Future[RecordReceipt]] = []
         failures: list[BaseException] = []
         now_ms = self.now_ms()

@@ -1,4 +1,6 @@
-"""The gossip that keeps the directories of all nodes equal. Each node sends its changes to every other one, in batches.
+"""The gossip protocol through which every node learns the transient queues, bindings and consumers of the others.
+
+Each node sends the changes to its directory of transient queues to every other node, in batches.
 
     change ──> next call to each node ──> success: callers of ``sync`` continue
                                      └──> failure: nobody waits for that node until it responds again
@@ -88,8 +90,7 @@ class DirectoryGossip:
             link.task = self._context.spawn(self._run(node, link))
 
     def announce(self, key: Key) -> None:
-        """Queue a changed entry of this node's transient queue directory, to be sent to all peers with the next batch.
-        """
+        """Queue a changed entry of this node's transient queue directory, to be sent to all peers with the next batch."""
         for link in self._links.values():
             if link.version is not None:
                 link.changed[key] = None
@@ -133,7 +134,9 @@ class DirectoryGossip:
                     await link.wanted.wait()
 
     async def _send(self, node: NodeId, link: _Link) -> bool:
-        """Send one directory update to a peer. Return False if the peer needs a full copy instead."""
+        """Send a peer the changes to this node's transient queue directory. Return False if it needs a full copy
+        instead.
+        """
         request = amqp_pb2.TellQueuesRequest(
             facts=self._facts(link.version, link.changed),
             wants_all=not self._directory.knows(node),

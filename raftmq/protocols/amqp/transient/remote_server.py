@@ -127,7 +127,10 @@ class _RemoteConsumer:
 
 
 class RemoteQueueServer:
-    """Handles the peer methods for transient queues. Both public methods can raise DecodeError or RaftmqError."""
+    """Handles other nodes' requests to publish to and consume from this node's transient queues.
+
+    Both public methods can raise DecodeError or RaftmqError.
+    """
 
     def __init__(self, context: AmqpContext, queues: Queues) -> None:
         self._context = context

@@ -269,7 +269,7 @@ def subscription_id(topic: str, queue_id: int) -> str:
 
 
 def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
-    """Return the topic name in an ARN, and with a `count` of 2 also the subscription id.
+    """Parse an SNS ARN into the topic name and, if `count` is 2, the subscription id.
 
     Raise SqsError if it is invalid.
     """

@@ -97,8 +97,10 @@ async def create_topic(session: Session, params: Json) -> Json:
 
 
 def _stored(session: Session, label: TopicLabel) -> str:
-    """Serialize a topic's attributes as an exchange label. Raise ClusterTooOld if some node would ignore one of
-    them."""
+    """Serialize an SNS topic's attributes as the text that is stored with its exchange (the label).
+
+    Raise ClusterTooOld if some node would ignore one of them.
+    """
     if label.texts or label.message_bytes:
         session.context.view.expect_version(SNS_ATTRIBUTES)
     return label.label
@@ -137,7 +139,7 @@ async def get_topic_attributes(session: Session, params: Json) -> Json:
 
 
 async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
-    """Apply `change` to the topic's label. After a concurrent update it is applied again, so no update is lost."""
+    """Apply `change` to an SNS topic's stored attributes and tags, retrying after a concurrent update."""
     request = exchanges_pb2.DeclareExchangeRequest(name=name, replaced_label="", brief=True)
     session.authorize(rpc.DECLARE_EXCHANGE, request)
     topic = await topic_named(session, name)
