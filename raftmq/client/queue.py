@@ -440,7 +440,7 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add received messages to the prefetch buffer, and return the surplus that the application will not need soon."""
+        """Buffer the received messages, and return the surplus that the application will not need soon."""
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()

@@ -210,7 +210,7 @@ class Listener:
         await self._front_end.close(grace_s)
 
     async def _serve(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
-        """Create the server for a port when its first client connects, and load the protocol's front end if necessary."""
+        """Create the server for a port when its first client connects, and load the protocol's front end if needed."""
         async with self._loading:
             if not self._is_loaded:
                 await self._front_end.load()

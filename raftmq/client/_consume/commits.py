@@ -101,7 +101,7 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """Return the offset to commit once the next record is processed, which is the batch's end for its last record."""
+        """Return the position after the next record, or the end of its batch if it is the batch's last record."""
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:

@@ -270,7 +270,7 @@ class Membership:
         self._renewed.set()
 
     async def _heartbeat(self) -> None:
-        """Send one heartbeat to the group coordinator, and wait for the response or until another heartbeat is needed."""
+        """Send one heartbeat to the group coordinator, and wait until it responds or another heartbeat is needed."""
         loop = asyncio.get_running_loop()
         began = self._began = loop.time()
         self._has_begun.set()

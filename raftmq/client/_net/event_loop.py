@@ -251,7 +251,7 @@ class LoopThread:
             self._is_exit_due = True not in ended
 
     def raise_exit(self) -> None:
-        """Re-raise the error, such as SystemExit, with which a callback asked to exit, unless it was already re-raised."""
+        """Re-raise the error, such as SystemExit, with which a callback asked to exit, unless already re-raised."""
         if self._is_exit_due and self._exit is not None:
             self._is_exit_due = False
             raise self._exit

@@ -184,7 +184,7 @@ class ProducerBatch:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether the batch may be split: it has several records, was certainly not appended, and need not be atomic."""
+        """Whether the batch may be split: it has several records, is surely not appended, and need not be atomic."""
         return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
 
     def halves(self) -> tuple[ProducerBatch, ProducerBatch]:

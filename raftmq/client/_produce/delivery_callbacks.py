@@ -38,7 +38,7 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Call a record's delivery callback with its receipt or error (`end`), and call `is_told` once it has finished."""
+        """Call a record's delivery callback with its receipt or error (`end`), and then call `is_told`."""
         result: object = None
         try:
             if callback is not None:

@@ -195,7 +195,7 @@ class Leases:
                 self._schedule(first)
 
     def _is_kept(self, delivery: Delivery, now: float) -> bool:
-        """Return whether to keep extending a message's lease, and stop tracking the message if the lease has expired."""
+        """Return whether to keep extending a message's lease. Stop tracking the message if the lease has expired."""
         lease, taken = delivery.lease, delivery.taken
         if taken is None or delivery.abandoned is not None:
             return lease.length_ms > 0 and not lease.is_fixed

@@ -235,7 +235,7 @@ class LeasedQueue(Queue):
         self._taken, self._received_s = 0, now
 
     def _can_carry_acks(self) -> bool:
-        """Return whether pending acknowledgements can be piggybacked on a receive call without overtaking earlier ones."""
+        """Return whether a receive call can carry the pending acknowledgements without overtaking earlier ones."""
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 

@@ -126,7 +126,7 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
 
 
 def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
-    """Convert an AMQP header table to a serialized record key and headers, plus the layout needed to convert it back."""
+    """Convert an AMQP header table to a serialized record key and headers, plus the layout needed to restore it."""
     entries = fields.entries_of(table)
     if len(fields.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
         return TableLayout({}, ((0, table),)), b""

@@ -26,7 +26,7 @@ REJECTED = "rejected"
 
 
 def from_client(envelope: Envelope) -> Envelope:
-    """Return a published message's envelope, with any client-supplied ``x-death`` history marked as valid in no queue."""
+    """Return a published message's envelope, with any client-supplied ``x-death`` history marked as untrusted."""
     headers = envelope.headers
     if "x-death" in headers or LAST_DEATH_QUEUE in headers or VALID_IN in headers:
         return envelope.changed(headers={VALID_IN: ""})

@@ -248,7 +248,7 @@ class ClassicGroup:
         return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
-        """Replace the group member `known` with `member`, a newer instance of the same client, and keep its assignment."""
+        """Replace the group member `known` with `member`, a newer instance of the same client. The assignment stays."""
         if known.member_id != member.member_id:
             self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
         member.assignment = known.assignment

@@ -78,7 +78,7 @@ class TimeIndex:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Shrink the timestamp index by merging its two smallest adjacent offset ranges, or else dropping the last one."""
+        """Merge the two smallest adjacent offset ranges of the timestamp index, or else drop the last range."""
         spans = self._spans
         adjacent = (at for at in range(len(spans) - 1) if spans[at].end == spans[at + 1].begin)
         at = min(adjacent, key=lambda at: spans[at].size + spans[at + 1].size, default=None)

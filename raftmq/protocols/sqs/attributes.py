@@ -316,7 +316,7 @@ def takes_dead_letters(target: Queue, source: str) -> bool:
 
 
 def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
-    """Return a copy of a queue's stored SQS metadata with its tags replaced. Raise SqsError if they exceed the limits."""
+    """Return a copy of a queue's stored SQS metadata with its tags replaced. Raise SqsError if they exceed a limit."""
     if len(tags) > TAGS_MAX:
         raise SqsError("InvalidParameterValue", f"Too many tags added for queue {queue}.")
     if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):

@@ -167,7 +167,7 @@ class HttpServer:
         return Connection(self)
 
     def mark_busy(self, connection: Connection) -> None:
-        """Record that a connection has sent an authenticated request. Until then, it may be closed to admit a new one."""
+        """Record that a connection has sent an authenticated request. Until then, a new connection may evict it."""
         self.connections.mark_busy(connection)
         self._busy.add(connection)
 

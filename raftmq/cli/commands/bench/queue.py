@@ -105,7 +105,7 @@ class QueueBenchmark:
 
 @frozen
 class Part:
-    """The results of one part of the queue benchmark: throughput, lease memory, scheduled delivery or commit latency."""
+    """The results of one part of this benchmark: throughput, lease memory, scheduled delivery or commit latency."""
 
     figures: Sequence[Figure]
     latencies: Sequence[Latency] = ()

@@ -151,7 +151,7 @@ def _hold(
     evidence: str,
     violations: Sequence[str] = (),
 ) -> Check:
-    """Run the correctness checks `properties` on the demo's history. The result also fails if there are `violations`."""
+    """Run the correctness checks `properties` on the demo's history. Any `violations` also fail the result."""
     found = [check(history) for check in properties]
     return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)
 

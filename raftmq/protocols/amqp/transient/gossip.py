@@ -90,7 +90,7 @@ class DirectoryGossip:
             link.task = self._context.spawn(self._run(node, link))
 
     def announce(self, key: Key) -> None:
-        """Queue a changed entry of this node's transient queue directory, to be sent to all peers with the next batch."""
+        """Queue a changed entry of this node's transient queue directory for the next batch to all peers."""
         for link in self._links.values():
             if link.version is not None:
                 link.changed[key] = None

@@ -72,7 +72,7 @@ class Policy:
         return 1 + max((below.height for below in nested), default=0)
 
     def accepts(self, document: Any) -> bool:
-        """Return whether a message's parsed body or attributes match this filter policy. Only a non-empty object can."""
+        """Return whether a message's parsed body or attributes are a non-empty object that matches this policy."""
         return isinstance(document, dict) and bool(document) and self.fits([document])
 
     def fits(self, values: Sequence[Any]) -> bool:

@@ -157,7 +157,7 @@ def _queue(image: MetadataImage, name: str) -> Queue:
 
 
 def _headers(message: Message) -> Headers:
-    """Convert SNS message attributes to headers, so that bound exchanges can route a message that has no routing key."""
+    """Convert SNS message attributes to headers, on which bound exchanges route. SNS messages have no routing key."""
     return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
 
 
