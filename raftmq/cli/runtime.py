@@ -174,7 +174,9 @@ class Target:
 
     @asynccontextmanager
     async def look_up(self) -> AsyncIterator[Client]:
-        """Open a client for read-only requests, and raise the most informative error after `LOOK_UP_S` seconds."""
+        """Open a client for read-only requests, and raise the most informative error if they have not finished within
+        `LOOK_UP_S` seconds.
+        """
         reasons: list[RaftmqError] = []
         try:
             async with asyncio.timeout(LOOK_UP_S), self.client(lambda error, _: reasons.append(error)) as client:

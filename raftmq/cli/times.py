@@ -49,7 +49,8 @@ def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
 
 
 def _shown_at(local: datetime) -> datetime:
-    """Convert a local time to UTC. A time that daylight saving time skips maps to the moment of the clock change.
+    """Convert a local time to UTC. A time that daylight saving time skips maps to the moment of the clock change, and
+    a time that it repeats maps to the first occurrence.
 
     Python would read a time in the skipped hour as another time, an hour off.
     """

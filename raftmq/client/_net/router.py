@@ -342,7 +342,9 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request to the partition leader once, in a unary call or on the shared `stream`."""
+        """Send a Produce request to the partition leader once, in a unary call or, if `stream` is set, on the shared
+        stream. Stale metadata is refreshed as in `to_partition`.
+        """
         topic, partition = request.topic, request.partition
         if not stream:
             return await self.to_partition(

@@ -38,7 +38,9 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Call a record's delivery callback with its receipt or error (`end`), and then call `is_told`."""
+        """Call a record's delivery callback with its receipt or error (`end`), and call `is_told` once the callback has
+        finished.
+        """
         result: object = None
         try:
             if callback is not None:

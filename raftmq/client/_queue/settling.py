@@ -187,8 +187,8 @@ class Settler:
         return callback
 
     def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
-        """Acknowledge messages in the background. `report` is called with the messages of each request and their
-        results.
+        """Acknowledge messages in the background. `report` receives each message and its result exactly once, together
+        with other messages of the same request.
         """
         if len(messages) > TOKENS_MAX:
             for first in range(0, len(messages), TOKENS_MAX):

@@ -235,7 +235,9 @@ class LeasedQueue(Queue):
         self._taken, self._received_s = 0, now
 
     def _can_carry_acks(self) -> bool:
-        """Return whether a receive call can carry the pending acknowledgements without overtaking earlier ones."""
+        """Return whether a receive call can carry the pending acknowledgements without overtaking an earlier
+        acknowledgement, rejection or requeue.
+        """
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 

@@ -226,7 +226,8 @@ class ClassicGroup:
     def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
         """Return whether a known member can rejoin without a rebalance.
 
-        It can if it is repeating a JoinGroup whose response was lost, or if it is a restarted static member.
+        This is possible only for a member that repeats a JoinGroup whose response was lost, or for a restarted static
+        member that can keep its assignment in a stable group.
         """
         if known.member_id != member.member_id:
             return self.state is State.STABLE and self._keeps_assignment(known, member)

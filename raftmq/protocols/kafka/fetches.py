@@ -106,7 +106,9 @@ class FetchHandler:
 
 
 async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Session) -> Response:
-    """Answer a Fetch request, waiting for `min_bytes` of records. `by_log` names the topics that use LogAppendTime."""
+    """Answer a Fetch request, waiting up to `max_wait_ms` for `min_bytes` of records. `by_log` names the topics that
+    use LogAppendTime.
+    """
     is_committed = request.isolation_level == READ_COMMITTED
     parts = [
         _Part(topic.topic, partition, _first_offset(partition), topic.topic in by_log, is_committed)

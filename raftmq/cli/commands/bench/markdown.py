@@ -28,7 +28,7 @@ def document(results: Sequence[Result], machine: str, note: str, day: str, versi
 
 
 def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
-    """Format a Markdown table with one row per benchmark, for the front page of the documentation."""
+    """Format a Markdown table with one row per benchmark, for the README."""
     table = _table(SUMMARY_COLUMNS, (summary_row(name, result) for name, result in results))
     return f"{table}\n\nMeasured on {day}, in one run, on {machine}; {note}."
 

@@ -87,7 +87,9 @@ def warm_up(setting: Setting) -> float:
 
 
 async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
-    """Check that no record failed, and that the initially empty topic holds the acknowledged number of records."""
+    """Check that no record failed, and that the initially empty topic holds all acknowledged records, plus at most
+    those with an unknown outcome.
+    """
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
         await counted(cluster, topic, produced.acknowledged, produced.unknown),

@@ -139,7 +139,9 @@ async def get_topic_attributes(session: Session, params: Json) -> Json:
 
 
 async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
-    """Apply `change` to an SNS topic's stored attributes and tags, retrying after a concurrent update."""
+    """Apply `change` to an SNS topic's stored attributes and tags. After a concurrent update, `change` is applied
+    again, so that neither update is lost.
+    """
     request = exchanges_pb2.DeclareExchangeRequest(name=name, replaced_label="", brief=True)
     session.authorize(rpc.DECLARE_EXCHANGE, request)
     topic = await topic_named(session, name)
