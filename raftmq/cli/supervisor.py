@@ -242,11 +242,14 @@ class LocalCluster:
         self._signal_running(node, signal.SIGCONT)
 
     async def wait_answering(self, node: NodeId, timeout: float = 30.0) -> None:
-        """Wait until a node answers on its client port, whatever the state of the cluster. Raises as `wait_ready`."""
+        """Wait until a node answers on its client port, whatever the state of the cluster.
+
+        Raises SupervisorError after `timeout` seconds, or if the node has exited or waits for an operator.
+        """
         await self._wait([node], timeout, settled=lambda view: "")
 
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
-        """Wait until the nodes (by default, all running ones) each report a controller that has sessions with them all.
+        """Wait until each of `nodes` (by default, all running ones) knows a controller and reports all of them as live.
 
         Raises SupervisorError when `timeout` seconds are over, or as soon as one of the processes has ended or waits
         for an operator.
@@ -379,7 +382,8 @@ class LocalCluster:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _found(self, node: NodeId) -> tuple[int, str | None]:
-        """Return the pid from a node's pid file and its configuration file, or None as the file if the pid is stale.
+        """Return the pid in a node's pid file, and the configuration file that this process uses (None for a stale
+        pid).
 
         Pid files outlive crashes and pids are reused, so only the command line identifies a process.
         """

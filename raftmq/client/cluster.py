@@ -48,8 +48,10 @@ class _SurveyCollector:
         self.errors: list[RaftmqError] = []
 
     async def ask(self, channel: NodeChannel, node: int = 0) -> str:
-        """Request the cluster description from the node behind `channel`, or from `node` through it. Return why there
-        was no response, or "" on success. Raises PreconditionFailed if the node belongs to another cluster.
+        """Request one node's description of the cluster. Return "" on success, or else the reason for the failure.
+
+        If `node` is given, the node behind `channel` forwards the request to it. Raises PreconditionFailed if the node
+        belongs to another cluster.
         """
         describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(
@@ -293,7 +295,7 @@ class Cluster(ClientPart):
     async def balance(
         self, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Move replicas and preferred leaders until every node has its share.
+        """Start an operation that rebalances replicas and preferred leaders across the nodes.
 
         If nothing needs to move, the returned operation is already finished and has no id. Raises PreconditionFailed if
         another balance is in progress.
@@ -406,7 +408,7 @@ class Backups(ClientPart):
     """
 
     async def log_end(self, group_id: int) -> int:
-        """Return a log index at or after every entry that was acknowledged before this call."""
+        """Return a log index of a Raft group that covers every entry acknowledged before this call."""
         request = backup_pb2.GetLogEndRequest(group_id=group_id)
         response: backup_pb2.GetLogEndResponse = await self._read(
             lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS

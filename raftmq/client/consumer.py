@@ -90,7 +90,7 @@ Until = Literal["high_watermark"] | datetime | int | Mapping[int, int]
 
 
 def check_place(place: object, words: Sequence[str], field: str) -> None:
-    """Check that `place` is one of `words`, a datetime, an offset, or an offset per partition.
+    """Validate a position in a topic: a keyword from `words`, a datetime, an offset, or an offset per partition.
 
     Raises InvalidArgument, naming `field`.
     """
@@ -185,8 +185,8 @@ class Consumer:
         return self._last
 
     def _note_position(self, end: int = 0) -> None:
-        """Store the consumer's position within the current batch in its fetcher, or `end` if the batch is fully
-        consumed.
+        """Update the current partition's position to just after the last record returned, or to `end` if that is
+        higher.
         """
         if self._current is not None and self._last is not None:
             self._current.position = max(self._current.position, self._last.offset + 1, end)

@@ -423,7 +423,10 @@ class QueueWorker:
             self._waiting.discard(poll)
 
     async def _receive(self, partition: int, count: int, reserved: _Reservation | None) -> int:
-        """Poll once, and return the number of messages. Without `reserved` capacity, this is a long poll."""
+        """Send one Receive request to a partition, buffer the messages, and return their number.
+
+        The request is a long poll unless prefetch capacity is `reserved` for it.
+        """
         request = self._calls.request(partition, count, wait_ms=POLL_MS if reserved is None else 0)
         try:
             messages = await self._poll_while_paused(request)
@@ -437,9 +440,7 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add the messages of a response to the buffer, and return the surplus that the application will not
-        need soon.
-        """
+        """Buffer the received messages, and return the surplus that the application will not need soon."""
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()
@@ -552,7 +553,8 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Let the next worker take over now if the group has a single active worker.
+        """Give up this worker's place in a queue group with a single active consumer, so that the next one takes over
+        now.
 
         If this fails, the next worker takes over a few seconds later.
         """
@@ -682,7 +684,7 @@ class _WorkerSource:
 
 
 class _Acknowledgement:
-    """A ``settling.SettleCallback`` that reports the result of one message as that of a batch."""
+    """Adapts the result of acknowledging a single message to a `report` callback that expects a batch's results."""
 
     __slots__ = ("_report",)
 

@@ -396,7 +396,10 @@ class QueueMessage:
 async def ack_and_publish(
     messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
 ) -> AckReceipt:
-    """Implement `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be redelivered."""
+    """Atomically acknowledge `messages` and publish `records`, for `QueueWorker.ack_and_publish`.
+
+    The worker stops tracking messages that are settled or may be redelivered.
+    """
     check_loop("the message", messages[0].delivery.lease.loop)
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)
@@ -414,7 +417,10 @@ async def ack_and_publish(
 
 
 async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
-    """Wait until all earlier messages with the same keys are acknowledged. Raises LeaseExpired if one may not be."""
+    """Wait until all earlier messages with the same keys are acknowledged.
+
+    Raises LeaseExpired if one of them may be redelivered instead.
+    """
     for message in messages:
         if message._key_run is not None:
             await message._key_run.until_acknowledged()

@@ -160,7 +160,10 @@ class Table(Mapping[K, V]):
     # -- inside
 
     def _present(self) -> dict[K, tuple[Any, ...]]:
-        """Return the records, or raise the table's fatal error. Any thread may call this and copy the result."""
+        """Return the latest record of each key, or raise the error that stopped the table.
+
+        Any thread may call this and copy the result.
+        """
         if self._error is not None:
             raise self._error.copy() from self._error.__cause__
         if self._task is None:
@@ -196,8 +199,10 @@ class Table(Mapping[K, V]):
                 self._reader.go_on()
 
     async def _forget_tombstones(self) -> None:
-        """Drop tombstones from memory once every partition is read up to an end offset that was fetched after them,
-        because no older value can arrive then. If a partition does not respond, the next batch starts another attempt.
+        """Drop tombstones from memory once no older value for their keys can still arrive.
+
+        That is the case when every partition is read up to an end offset that was fetched after the tombstones. If a
+        partition does not respond, the next batch starts another attempt.
         """
         with suppress(RaftmqError):
             while len(known := self._tombstones.copy()) >= TOMBSTONES_MAX:

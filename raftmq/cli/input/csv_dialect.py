@@ -81,7 +81,10 @@ def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, f
 
 
 def find(names: Sequence[str], key: str) -> str | None:
-    """Return the column that `key` names, ignoring spaces and case if necessary, or None unless exactly one matches."""
+    """Return the CSV column name that matches `key`, or None if there is no unique match.
+
+    If no name matches exactly, surrounding spaces are ignored, and then case.
+    """
     if key in names:
         return key
     for fold in (str.strip, lambda name: name.strip().casefold()):
@@ -202,7 +205,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
 
 
 def _torn(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
-    """Score the evidence against the delimiter that gave these rows.
+    """Score how likely it is that `rows` were split with the wrong CSV delimiter. A higher score is more suspicious.
 
     The score is the share of fields with unbalanced brackets, and the share that begin with a space, as words do after
     a comma. `has_blanks` means that all fields began with one, and that it was stripped from `rows`.

@@ -101,7 +101,7 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """Return the offset after the next record, or after the batch if that record is its last."""
+        """Return the position after the next record, or the end of its batch if it is the batch's last record."""
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
@@ -129,7 +129,7 @@ class Owned:
         return True
 
     def go_on_from(self, former: Owned) -> None:
-        """Skip the records that this member processed before it lost the partition."""
+        """Skip the records that this group member had already processed when it was last assigned this partition."""
         self.former = former
         self.done = max(self.done, former.settled)
 
@@ -151,7 +151,10 @@ class Pauses:
         self._are_all = self._are_all or not partitions
 
     def end(self, partitions: Collection[Partition], assigned: Iterable[Partition]) -> None:
-        """Resume `partitions`, or all if it is empty. If all were paused, the others of `assigned` stay paused."""
+        """Resume `partitions`, or all partitions if it is empty.
+
+        If the whole consumer was paused, the `assigned` partitions that are not resumed stay paused.
+        """
         if self._are_all:
             self._named.update(assigned)
         self._are_all = False
@@ -395,7 +398,8 @@ class Commits:
                 raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
     async def commit_afterwards(self, left: Collection[Owned]) -> None:
-        """Commit the processed offsets after the membership has ended, except where another commit has happened since.
+        """Commit the processed offsets after this consumer has left its group. A partition is skipped if another
+        consumer has committed an offset for it since.
 
         Raises GroupNotEmpty if the group has members, which may then process the records again.
         """
@@ -429,7 +433,9 @@ class Commits:
 
     @contextmanager
     def _reporting_eviction(self, member_id: str) -> Iterator[None]:
-        """Notify the membership when a request is rejected because `member_id` is not a member."""
+        """Report this consumer's eviction from its group if a request in the block fails with an unknown or fenced
+        member id.
+        """
         try:
             yield
         except (UnknownMember, FencedMember):

@@ -48,7 +48,8 @@ class ClusterClock:
         """How far the cluster's time is ahead of ``elapsed_ms``, or None until a node has reported the time."""
 
     def synchronize(self, time_ms: int, asked_ms: float) -> None:
-        """Synchronize with a node whose clock showed `time_ms` for a request sent at `asked_ms` (by ``elapsed_ms``).
+        """Set the estimated cluster time from a node's timestamp, `time_ms`. `asked_ms` is the local monotonic time
+        (``elapsed_ms``) at which the request was sent.
 
         This clock is then never behind the node's, and ahead by at most the round trip, so a delayed record is never
         delivered early. A `time_ms` of 0 means that the node's version does not report the time.
@@ -208,8 +209,11 @@ class MetadataCache:
         return self._pool.advertised(node.host, node.port)
 
     async def refresh(self, timeout_ms: int | None = None) -> None:
-        """Refresh the image from any node. Raises the last node's error when no node answers, and TimeoutError after
-        `timeout_ms`: the refresh continues, and a later caller may still get its result."""
+        """Refresh the cached cluster metadata from any node.
+
+        Raises the last node's error if no node answers. Raises TimeoutError after `timeout_ms`, but the refresh then
+        continues, and a later caller may still get its result.
+        """
         self._pool.check()
         await self._refreshed.result(timeout_ms)
 
@@ -338,8 +342,8 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request as `to_partition` would, in a unary call or, with `stream`, on the channel's
-        stream.
+        """Send a Produce request to the partition leader once, in a unary call or, if `stream` is set, on the shared
+        stream. Stale metadata is refreshed as in `to_partition`.
         """
         topic, partition = request.topic, request.partition
         if not stream:
@@ -385,8 +389,8 @@ class Router:
     async def to_any(
         self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
     ) -> Reply:
-        """Send a request to one node after another until it succeeds, `judge` rejects the error, or `timeout_ms`
-        passes.
+        """Try a request on one node after another until it succeeds or `timeout_ms` passes. The predicate `judge`
+        decides whether an error is retried.
 
         If `judge` allows a retry after a timeout, no node gets more than a third of the time. Raises the last error,
         unless that only says that a node is unreachable and another node gave a better reason.

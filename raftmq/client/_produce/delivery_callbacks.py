@@ -38,7 +38,7 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Pass `end`, a record's receipt or error, to its delivery callback, and call `is_told` when that has
+        """Call a record's delivery callback with its receipt or error (`end`), and call `is_told` once the callback has
         finished.
         """
         result: object = None

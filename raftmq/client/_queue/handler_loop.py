@@ -42,7 +42,7 @@ class MessageSource(Protocol):
         """Whether the worker is closing, so that no more messages will arrive."""
 
     def asks(self, tasks: int) -> None:
-        """Report that this many more tasks are free to process a message."""
+        """Tell the worker that `tasks` more handler tasks are free to process a message."""
 
     def around(self, handle: AsyncHandle) -> AsyncHandle:
         """Return `handle`, wrapped in a tracing span if the worker is traced."""
@@ -60,7 +60,7 @@ class MessageSource(Protocol):
         """Stop counting processed messages against the prefetch limit."""
 
     def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
-        """Acknowledge `messages` in the background. `report` receives each of them once, alone or with others."""
+        """Acknowledge `messages` in the background, and pass each message's result to `report` exactly once."""
 
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         """Stop tracking messages whose acknowledgement has succeeded or failed."""

@@ -116,7 +116,7 @@ MessageT = TypeVar("MessageT", bound=HasToken)
 
 
 class _Batch(NamedTuple):
-    """Background acknowledgements that share one `PendingSettle`, and that grow until a request takes them."""
+    """Collects background acknowledgements until they are sent together in one request."""
 
     messages: list[Any]
     tokens: list[bytes]
@@ -187,7 +187,9 @@ class Settler:
         return callback
 
     def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
-        """Acknowledge messages in the background. `report` receives each of them once, with others of its request."""
+        """Acknowledge messages in the background. `report` receives each message and its result exactly once, together
+        with other messages of the same request.
+        """
         if len(messages) > TOKENS_MAX:
             for first in range(0, len(messages), TOKENS_MAX):
                 self.ack_batch(messages[first : first + TOKENS_MAX], report)
@@ -275,8 +277,8 @@ class Settler:
     # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
 
     def take_acks(self) -> list[PendingSettle]:
-        """Take the pending acknowledgements for a poll that is sent now, so that the leader writes one log entry for
-        both.
+        """Remove and return the pending acknowledgements, to be piggybacked on a Receive request. The leader then
+        writes one log entry for both.
 
         The caller must pass them to `acked` or `not_acked`.
         """
@@ -323,8 +325,9 @@ class Settler:
                 await asyncio.sleep(0)
 
     def _wake(self) -> None:
-        """Send pending settlements two event loop iterations from now, so that a poll in the next one can carry
-        them.
+        """Schedule the pending acknowledgements and other settlements to be sent two event loop iterations from now.
+
+        The delay lets a Receive request in the next iteration carry them instead.
         """
         if not self._is_due:
             self._is_due = True
@@ -420,7 +423,10 @@ def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool
 
 
 def _rejection(error: Any, doubtful: bool) -> RaftmqError:
-    """Return the error of a rejected message. It is UNKNOWN if an earlier attempt may have ended the lease."""
+    """Convert the broker's refusal to settle a message to an exception.
+
+    The outcome is UNKNOWN if `doubtful` is set, because an earlier attempt may have ended the lease.
+    """
     rejection = grpc_status.from_message(error)
     return with_outcome(rejection, Outcome.UNKNOWN) if doubtful else rejection
 

@@ -131,7 +131,9 @@ class Topic(Outbox[_Item]):
         self._add((record, priority, key_of(envelope)), len(record), receipt)
 
     def _exceeds_limit(self, body: bytes) -> bool:
-        """Return whether a body alone exceeds the queue's byte limit. The partition would not check this."""
+        """Return whether one message body is larger than the queue's total byte limit, which the partition does not
+        check.
+        """
         settings = self._settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
@@ -267,8 +269,10 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
-        """Return whether messages that a consumer rejects are kept (parked) instead of dropped. A declared queue that
-        parks messages only because of its delivery limit drops the rejected ones."""
+        """Return whether messages that a consumer rejects are kept as dead letters (parked) instead of dropped.
+
+        A declared queue that parks messages only because of its delivery limit drops the rejected ones.
+        """
         settings = self._settings()
         if settings is None or settings.dead_letter_exchange:
             return True

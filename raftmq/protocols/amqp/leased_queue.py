@@ -64,7 +64,10 @@ class Source(Protocol):
     async def receive(
         self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
-        """Acknowledge `acks`, and lease messages. Repeating an `attempt` returns the same messages."""
+        """Acknowledge the lease tokens `acks`, and lease up to `count` new messages.
+
+        A retry with the same `attempt` id returns the same messages.
+        """
 
     async def leave(self, worker: str) -> None:
         """Cancel this worker's pending ``receive`` call on the source."""
@@ -217,7 +220,8 @@ class LeasedQueue(Queue):
             self.feed()
 
     def _pace(self, received: ReceiveResult) -> None:
-        """Set how many messages to prefetch: as many as fast consumers will take in half of `SURPLUS_S` seconds.
+        """Set how many messages to prefetch, based on the rate at which this node's consumers have been taking them.
+        The aim is enough messages for half of `SURPLUS_S` seconds.
 
         Consumers then do not wait for the disks, and there are fewer calls. This needs a backlog deep enough that no
         other node runs short. It is off where a client could observe it: when a particular message must come next, or
@@ -231,7 +235,9 @@ class LeasedQueue(Queue):
         self._taken, self._received_s = 0, now
 
     def _can_carry_acks(self) -> bool:
-        """Return whether acknowledgements are pending that a call can take along without overtaking a settlement."""
+        """Return whether a receive call can carry the pending acknowledgements without overtaking an earlier
+        acknowledgement, rejection or requeue.
+        """
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
@@ -319,7 +325,7 @@ class LeasedQueue(Queue):
             self._send_settlements()
 
     def _end_get_wait(self) -> None:
-        """Send the acknowledgements that no ``basic.get`` has taken along."""
+        """Stop waiting for a ``basic.get`` on which to piggyback the pending acknowledgements, and send them now."""
         self._expects_get, self._get_timer = False, None
         self._send_settlements()
 
@@ -352,7 +358,10 @@ class LeasedQueue(Queue):
         self._is_safe(settlement, messages, late or 0)
 
     def _is_safe(self, settlement: Settlement, messages: Sequence[Message], late: int) -> None:
-        """Finish a settlement that the source has confirmed. `late` is the number of leases that had expired."""
+        """Stop tracking the leases of messages whose acknowledgement, rejection or requeue has been confirmed.
+
+        `late` is the number of leases that had already expired.
+        """
         if late and settlement is Settlement.ACK:
             self._context.messages["acknowledged_late"] += late
             for notify in dict.fromkeys(message.too_late for message in messages if message.too_late):

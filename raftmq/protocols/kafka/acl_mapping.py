@@ -110,13 +110,13 @@ def needs_no_rule(binding: AclBinding) -> bool:
 
 
 def check_creation(binding: AclBinding) -> None:
-    """Raise InvalidArgument if a new binding would do nothing here, although it would have an effect in Kafka."""
+    """Raise InvalidArgument for an ACL that has an effect in Kafka but none in raftmq: Create on the cluster."""
     if (binding.resource_type, binding.operation) == (ResourceType.CLUSTER, AclOperation.CREATE):
         raise InvalidArgument("Create on the cluster has no effect in raftmq: use Create on the topic '*' instead")
 
 
 def rule_of(binding: AclBinding) -> Rule:
-    """Return the rule with the one operation of a binding. Raises InvalidArgument if no rule has the same meaning."""
+    """Translate a Kafka ACL binding to a raftmq ACL rule. Raises InvalidArgument if there is no equivalent rule."""
     resource = _RESOURCES.get(binding.resource_type)
     if resource is None:
         raise InvalidArgument("the resource must be a topic, a group or the cluster")

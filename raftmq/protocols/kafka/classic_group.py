@@ -92,8 +92,10 @@ class ClassicGroup:
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def promise(self, member_id: str, now: float, session_s: float) -> None:
-        """Reserve `member_id` for a client's next JoinGroup. It is not a member yet, so a lost response leaves nothing
-        behind."""
+        """Reserve `member_id` for a client's next JoinGroup request.
+
+        The client is not a member yet, so a lost response does not leave a stale member in the group.
+        """
         self._promised[member_id] = now + session_s
 
     def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[JoinResult]:
@@ -222,8 +224,11 @@ class ClassicGroup:
         return any(all(name in other.protocols for other in others) for name in member.protocols)
 
     def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
-        """Return whether a member can rejoin without a rebalance: it lost the response, or is a restarted static
-        member."""
+        """Return whether a known member can rejoin without a rebalance.
+
+        This is possible only for a member that repeats a JoinGroup whose response was lost, or for a restarted static
+        member that can keep its assignment in a stable group.
+        """
         if known.member_id != member.member_id:
             return self.state is State.STABLE and self._keeps_assignment(known, member)
         if known.protocols != member.protocols:
@@ -244,7 +249,7 @@ class ClassicGroup:
         return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
-        """Put `member` in the place of `known`, an earlier instance of the same client."""
+        """Replace the group member `known` with `member`, a newer instance of the same client. The assignment stays."""
         if known.member_id != member.member_id:
             self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
         member.assignment = known.assignment

@@ -61,14 +61,14 @@ class GroupHandlers:
             task.cancel()
 
     def loaded(self, name: GroupName) -> ClassicGroup | None:
-        """Return the group, or None if this node is not its coordinator."""
+        """Return the state of a classic consumer group, or None if this node is not its coordinator."""
         try:
             return self.group(name)
         except GroupError:
             return None
 
     def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
-        """Return the group, or raise GroupError if this node is not its coordinator.
+        """Return the state of a classic consumer group. Raise GroupError if this node is not its coordinator.
 
         With `joins`, keep it even if it is empty.
         """
@@ -218,7 +218,7 @@ class GroupHandlers:
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
     async def _keep(self, name: GroupName, group: ClassicGroup) -> None:
-        """Save the assignment, and then release it to the members."""
+        """Write the group's partition assignment to the coordinator's log, and then send it to the waiting members."""
         generation = group.generation
         try:
             await self._save(name, group)

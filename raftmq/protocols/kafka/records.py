@@ -180,8 +180,11 @@ class RecordHandlers:
         return {"topics": await each_partition(request.topics, "partitions", lookup)}
 
     async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
-        """Return the offset and timestamp of the first record since `at_ms`, or of the newest, or None if there is
-        none. Raise NotLeader if another node leads the partition."""
+        """Find a record by timestamp for ListOffsets, and return its offset and timestamp, or None if there is none.
+
+        This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
+        Raise NotLeader if another node leads the partition.
+        """
         found = self._view.topic(topic)
         group = self._view.partition(found, bounds.partition).group
         by_log = has_time_of_append(found.settings.kafka_settings)
@@ -209,7 +212,7 @@ class RecordHandlers:
     async def offset_for_leader_epoch(
         self, request: requests.OffsetForLeaderEpoch, _version: int, session: Session
     ) -> Response:
-        """Report that the requested epoch extends to the end of the log.
+        """Handle OffsetForLeaderEpoch by returning the high watermark as the end offset of any requested epoch.
 
         Consumers read only committed records, so nothing that they have read is ever truncated.
         """

@@ -78,7 +78,7 @@ class TimeIndex:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Merge the two smallest adjacent spans, or drop the last span if no two are adjacent."""
+        """Merge the two smallest adjacent offset ranges of the timestamp index, or else drop the last range."""
         spans = self._spans
         adjacent = (at for at in range(len(spans) - 1) if spans[at].end == spans[at + 1].begin)
         at = min(adjacent, key=lambda at: spans[at].size + spans[at + 1].size, default=None)
@@ -163,7 +163,7 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
 @dataclass(slots=True)
 class _Newest:
-    """The batch with the highest timestamp before `scanned_until`. `begin` is -1 if there is none."""
+    """The newest batch, by timestamp, among those scanned up to the offset `scanned_until`. `begin` is -1 if none."""
 
     scanned_until: Offset
     begin: Offset = Offset(-1)

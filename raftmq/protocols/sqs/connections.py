@@ -167,7 +167,7 @@ class HttpServer:
         return Connection(self)
 
     def mark_busy(self, connection: Connection) -> None:
-        """Record that an authenticated request has arrived. Until then, a new connection may replace this one."""
+        """Record that a connection has sent an authenticated request. Until then, a new connection may evict it."""
         self.connections.mark_busy(connection)
         self._busy.add(connection)
 

@@ -105,7 +105,7 @@ class QueueBenchmark:
 
 @frozen
 class Part:
-    """The results of one of the four parts of the queue benchmark."""
+    """The results of one part of this benchmark: throughput, lease memory, scheduled delivery or commit latency."""
 
     figures: Sequence[Figure]
     latencies: Sequence[Latency] = ()
@@ -149,7 +149,10 @@ def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
 
 
 def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
-    """Check that the queue group's done count equals the acknowledged messages, plus at most the uncertain ones."""
+    """Check that the broker counted as many acknowledgements as the workers did.
+
+    The broker's count may be higher by the number of acknowledgements whose outcome is unknown.
+    """
     done = sum(partition.acked for partition in counts)
     passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
     return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")

@@ -175,8 +175,10 @@ def _default_policy(arn: str) -> str:
 
 @lru_cache(1_024)
 def topic_label(label: str) -> TopicLabel:
-    """Parse the SNS attributes stored in an exchange's label. Any other label gives a standard topic without
-    attributes."""
+    """Parse an SNS topic's attributes from the text that is stored with its exchange (the label).
+
+    Text that holds no valid SNS attributes gives a standard topic with the defaults.
+    """
     try:
         return TopicLabel.model_validate_json(label[len(SNS) :] if label.startswith(SNS) else "{}")
     except ValidationError:
@@ -267,7 +269,7 @@ def subscription_id(topic: str, queue_id: int) -> str:
 
 
 def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
-    """Return the topic name in an ARN, and with a `count` of 2 also the subscription id.
+    """Parse an SNS ARN into the topic name and, if `count` is 2, the subscription id.
 
     Raise SqsError if it is invalid.
     """
