@@ -234,7 +234,10 @@ class GroupConsumer:
             is_late = self._hand is not None and self._hand.is_lost
             raise_first(await self._commits.commit(self._given(), metadata))
             if is_late:
-                raise StaleMember("the current record may belong to another member by now, and will be redelivered")
+                raise StaleMember(
+                    "the current record's partition may have been reassigned to another consumer, so the record will "
+                    "be redelivered"
+                )
         else:
             topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
             expect_offsets_of(metadata, offsets)

@@ -129,7 +129,7 @@ class RaftmqSource:
             # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
             await self.bounds(topic, [0])
         if any(len(positions.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
-            raise NotReady(f"the positions of the queue groups of topic {topic.name} are incomplete")
+            raise NotReady(f"the source has not reported the offsets of all queue groups of topic {topic.name}")
         return positions
 
 
@@ -144,7 +144,7 @@ def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchRespons
             found, size = Slice(found.end), 0
         try:
             if crc32c(stored.records) != stored.header.crc32c:
-                raise CorruptBatch("its checksum does not match")
+                raise CorruptBatch("the batch's checksum does not match")
             stored.header.keeps_nulls = True
             record_set, raw = open_record_set(stored.header, stored.records)
         except CorruptBatch as error:

@@ -153,7 +153,10 @@ class Node:
         if lost_history(store) is not None:
             self._has_lost_history = True
             await regain(config, self._formation, self._me, store, self._identify, self._waiting)
-            raise HistoryLost("the disk has lost data and is now marked as suspect")
+            raise HistoryLost(
+                "the disk has lost data and is now marked as suspect: its replicas may lack entries that they "
+                "acknowledged"
+            )
         observed.formation = self._formation
         peers.join_cluster(self._formation.cluster_id)
         node_core = await self._assemble(store, info, self._formation)

@@ -62,7 +62,7 @@ class Resources(Names):
         typer.Option(
             "--binding",
             metavar="NAME",
-            help="A queue or exchange name, or a prefix, as an end of bindings. Read allows binding from it, and "
+            help="A queue or exchange name, or a prefix, for rules about bindings. Read allows binding from it, and "
             "write allows binding to it. Can be repeated.",
         ),
     ] = None

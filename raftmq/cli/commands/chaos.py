@@ -205,7 +205,10 @@ def run_failover(
         try:
             history = await source_loss.run(folder, sys.executable, LocalCluster, output.notice)
         except TimeoutError:
-            raise CommandError("FAIL: the experiment made no progress", hint=f"its logs are in {folder}") from None
+            raise CommandError(
+                "FAIL: the mirror failover experiment timed out before it finished",
+                hint=f"the experiment's logs are in {folder}",
+            ) from None
         violations = history.violations()
         is_valid = history.round_trip_ms >= source_loss.ROUND_TRIP_MS
         result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID

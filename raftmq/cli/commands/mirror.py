@@ -61,9 +61,15 @@ class SourceOptions:
         str | None, typer.Option(metavar="HOST:PORT[,...]", help="Copy from the raftmq cluster with these nodes.")
     ] = None
     source_tls: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="The raftmq source's file from 'raftmq certs client'.")
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="The client certificate file for the source raftmq cluster, from 'raftmq certs client'.",
+        ),
     ] = None
-    source_user: Annotated[str | None, typer.Option(metavar="NAME", help="The user in the raftmq source.")] = None
+    source_user: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The user name for logging in to the source raftmq cluster.")
+    ] = None
     source_password_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="A file with the password of --source-user.")
     ] = None
@@ -143,13 +149,17 @@ async def run_mirror(
     topics: TopicsArgument,
     source: SourceOptions,
     exclude: Annotated[
-        list[str] | None, typer.Option(metavar="TOPIC", help="A name or pattern to leave out. Can be repeated.")
+        list[str] | None,
+        typer.Option(metavar="TOPIC", help="A topic name or pattern to exclude from mirroring. Can be repeated."),
     ] = None,
     replicas: Annotated[
         int, typer.Option(min=0, help="The number of replicas of new topics. 0 uses the cluster's default.")
     ] = 0,
     interval: Annotated[
-        float, typer.Option(min=0.1, max=10, help="Seconds between two copies of settings and group positions.")
+        float,
+        typer.Option(
+            min=0.1, max=10, help="How often to copy topic settings and group offsets from the source, in seconds."
+        ),
     ] = MirrorOptions.interval_s,
     skip_deleted: Annotated[
         bool, typer.Option("--skip-deleted", help="Continue if the source deletes records before they are copied.")
@@ -216,7 +226,8 @@ def _live() -> Iterator[Live | None]:
 async def status(
     target: Target,
     topics: Annotated[
-        list[str] | None, typer.Argument(metavar="[TOPIC...]", help="Topic names or patterns. The default is all.")
+        list[str] | None,
+        typer.Argument(metavar="[TOPIC...]", help="Topic names or patterns. Default: all mirrored topics."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -251,7 +262,11 @@ def promote(
     target: Target,
     topics: TopicsArgument,
     force: Annotated[
-        bool, typer.Option("--force", help="Do not wait for the mirror, and give up what is not copied yet.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Promote without waiting for the mirror to catch up. Records not yet copied are left behind.",
+        ),
     ] = False,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror to finish copying.")] = 60,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")] = False,

@@ -144,10 +144,21 @@ async def operations(
     target: Target,
     action: Annotated[
         Literal["cancel"] | None,
-        typer.Argument(metavar="[cancel]", help="Cancel an operation instead of listing all.", show_default=False),
+        typer.Argument(
+            metavar="[cancel]",
+            help="Give the word 'cancel' and an ID to stop a running cluster operation, such as a node drain or a "
+            "replica move. Omit both to list the operations.",
+            show_default=False,
+        ),
     ] = None,
     operation_id: Annotated[
-        int, typer.Argument(metavar="[ID]", min=0, help="The id of the operation to cancel.", show_default=False)
+        int,
+        typer.Argument(
+            metavar="[ID]",
+            min=0,
+            help="The id of the cluster operation to cancel, as shown in the list.",
+            show_default=False,
+        ),
     ] = 0,
     as_json: JsonOption = False,
 ) -> None:

@@ -28,19 +28,25 @@ async def set_policy(
     pattern: Annotated[
         str,
         typer.Argument(
-            metavar="PATTERN", help="A regular expression that must match a part of the name.", show_default=False
+            metavar="PATTERN",
+            help="A regular expression that selects queues or exchanges. It can match any part of their names.",
+            show_default=False,
         ),
     ],
     definition: Annotated[
         str,
         typer.Argument(
-            metavar="DEFINITION", help="""A JSON object, such as '{"max-length": 1000}'.""", show_default=False
+            metavar="DEFINITION",
+            help="""The policy's settings as a JSON object, such as '{"max-length": 1000}'.""",
+            show_default=False,
         ),
     ],
     apply_to: Annotated[
         str, typer.Option(help="What the policy applies to: all, queues, classic_queues, quorum_queues or exchanges.")
     ] = "all",
-    priority: Annotated[int, typer.Option(help="Only the matching policy with the highest priority applies.")] = 0,
+    priority: Annotated[
+        int, typer.Option(help="The policy's priority. Only the matching policy with the highest priority applies.")
+    ] = 0,
     vhost: VhostOption = "/",
     operator: OperatorOption = False,
 ) -> None:

@@ -46,7 +46,7 @@ async def publish(
         typer.Option(
             metavar="ID",
             help="Deduplicate by this id: running the command again with the same input and id appends nothing twice "
-            "to any topic. Topics remember ID/1, ID/2 and so on, one for every 500 lines.",
+            "to any topic. The stored deduplication ids are ID/1, ID/2 and so on, one for every 500 lines.",
         ),
     ] = "",
     as_json: JsonOption = False,

@@ -295,7 +295,9 @@ class DeadLetters:
         list[int] | None,
         typer.Option(min=0, help="Select only the dead letter at this offset. Requires --partition. Can be repeated."),
     ] = None
-    reason: Annotated[str, typer.Option(help="Select only dead letters that were parked for this reason.")] = ""
+    reason: Annotated[
+        str, typer.Option(help="Select only messages that were dead-lettered (parked) for this reason.")
+    ] = ""
     error_contains: Annotated[
         str, typer.Option(help="Select only dead letters whose last error contains this text.")
     ] = ""
@@ -326,14 +328,15 @@ async def redrive(
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Select only dead letters parked since this time: 2026-01-31T08:00, or an age such as 15m, 2h or 7d.",
+            help="Select only messages dead-lettered since this time: 2026-01-31T08:00, or an age such as 15m, 2h or "
+            "7d.",
         ),
     ] = None,
     parked_before: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Select only dead letters parked before this time, in the same format as --parked-after.",
+            help="Select only messages dead-lettered before this time, in the same format as --parked-after.",
         ),
     ] = None,
     maximum: MaximumOption = 1_000,

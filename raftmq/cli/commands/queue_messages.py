@@ -246,7 +246,10 @@ async def park(
     target: Target,
     held: LeasedMessages,
     reason: Annotated[
-        str, typer.Option(help="A short reason for parking, by which you can filter dead letters later.")
+        str,
+        typer.Option(
+            help="A short reason for dead-lettering (parking) the messages, by which you can filter dead letters later."
+        ),
     ] = "",
     error: ErrorOption = "",
 ) -> None:

@@ -36,7 +36,8 @@ class TransactionReads:
         if lost := sorted(owned.key for owned in self._read if owned.is_lost):
             names = ", ".join(f"{topic}/{number}" for topic, number in lost)
             raise StaleMember(
-                f"records of this transaction may belong to other members by now, and will be redelivered: {names}"
+                "this transaction read from partitions that may have been reassigned to other consumers, so their "
+                f"records will be redelivered: {names}"
             )
 
     def end(self, *, is_committed: bool) -> None:

@@ -105,8 +105,8 @@ class Seeds:
         for first in (await self.by_name()).items():
             return first
         raise PreconditionFailed(
-            f"the controller's leader cannot read the access key seed in {self._file}: 'raftmq certs create' writes "
-            "that file; copy it to all nodes"
+            f"the controller's leader cannot read the master secret (seed) for SQS access keys in {self._file}: "
+            "'raftmq certs create' writes that file; copy it to all nodes"
         )
 
     async def secret(self, key: AccessKey) -> str:
@@ -116,7 +116,10 @@ class Seeds:
             if key.seed not in self._missed:
                 self._missed.add(key.seed)
                 _log.warning("the seed of an access key is missing", key=key.key_id, file=str(self._file))
-            raise Unavailable(f"this node lacks the seed of access key {key.key_id}: see its log")
+            raise Unavailable(
+                f"this node lacks the seed (master secret) from which access key {key.key_id} is derived: see the "
+                "node's log"
+            )
         return secret_of(seed, key.key_id, key.user)
 
     def _is_stale(self) -> bool:

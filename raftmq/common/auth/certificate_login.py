@@ -53,11 +53,11 @@ def check_assertion(
     `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
     """
     if len(data) > 4 * TOKEN_BYTES_MAX:
-        raise Unauthenticated("the login assertion is too long")
+        raise Unauthenticated("the signed token (JWT) of the certificate login is too long")
     try:
         listed = jwt.get_unverified_header(data).get("x5c")
         if not isinstance(listed, list) or not 0 < len(listed) <= CHAIN_MAX:
-            raise Unauthenticated("the login assertion has no certificate in its 'x5c' header")
+            raise Unauthenticated("the signed login token (JWT) has no certificate in its 'x5c' header")
         chain = [x509.load_der_x509_certificate(base64.b64decode(text, validate=True)) for text in listed]
         _verify(chain, roots)
         key = chain[0].public_key()
@@ -65,9 +65,9 @@ def check_assertion(
     except verification.VerificationError:
         raise Unauthenticated(_NO_MATCH) from None
     except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
-        raise Unauthenticated(f"the login assertion is invalid: {error}") from None
+        raise Unauthenticated(f"the signed token (JWT) of the certificate login is invalid: {error}") from None
     if content["nonce"] != challenge:
-        raise Unauthenticated("the login assertion was signed for a different challenge")
+        raise Unauthenticated("the token (JWT) of the certificate login was signed for a different challenge")
     return certified_name(*subject_names(chain[0]), user_name_from), int(chain[0].not_valid_after_utc.timestamp())
 
 

@@ -55,7 +55,10 @@ class ProducerOwners:
         """
         if mark := producer_id >> NUMBER_BITS:
             if not self._secret():
-                raise NotReady("this node has not yet received the owners of producer ids from the controller")
+                raise NotReady(
+                    "this node cannot check who owns a producer id until it receives the cluster's secret from the "
+                    "controller"
+                )
             if mark != self._mark(caller.name):
                 raise PermissionDenied(f"producer id {producer_id} does not belong to {caller}", field=field)
 

@@ -14,9 +14,11 @@ def promote_topic(image: MetadataImage, topic_id: int, fenced_partitions: int) -
     """
     topic = image.topic_by_id(topic_id)
     if topic is None:
-        raise UnknownTopic("the topic was deleted during its promotion", field="topic")
+        raise UnknownTopic("the mirrored topic was deleted during its promotion to a writable topic", field="topic")
     if not topic.mirror_source:
         return []
     if len(topic.partitions) != fenced_partitions:
-        raise NotReady(f"partitions were added to topic {topic.name} during its promotion: try again")
+        raise NotReady(
+            f"partitions were added to mirrored topic {topic.name} during its promotion to a writable topic: try again"
+        )
     return [MirrorSourceSet(topic_id, "")]

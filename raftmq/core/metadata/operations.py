@@ -204,7 +204,7 @@ def repair_node(
     lost = _lost(image, answered)
     if known.id == answered and not lost:
         raise PreconditionFailed(
-            f"node {node} still has its registered disk, so there is nothing to repair", field="node_id"
+            f"node {node} still has the disk that it registered with, so there is nothing to repair", field="node_id"
         )
     for topic, partition in lost:
         if len(partition.replicas) == 1:

@@ -103,7 +103,7 @@ def place(
         fenced = sorted(node.id.node for node in nodes if node.fenced)
         raise NotEnoughReplicas(
             f"{replication_factor} replicas need as many live nodes, but there are only {count_hosts(live)}"
-            + (f" (nodes {fenced} are fenced)" if fenced else "")
+            + (f" (nodes {fenced} are fenced as down)" if fenced else "")
         )
     spread = _Spread(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]

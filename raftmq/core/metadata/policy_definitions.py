@@ -79,7 +79,8 @@ def normalized(text: str) -> str:
         check_key(key, value)
     if definition.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not definition.get(DEAD_LETTER_KEY):
         raise InvalidArgument(
-            f"the default exchange must have a {DEAD_LETTER_KEY}, or publishers could send dead letters to any queue",
+            f"a policy that dead-letters to the default exchange must have a {DEAD_LETTER_KEY}, or publishers could "
+            "send dead letters to any queue",
             field=_FIELD,
         )
     return encode(definition)

@@ -77,7 +77,11 @@ def create(image: MetadataImage, name: str) -> list[VirtualHostCreated]:
     if find(image, name) is not None:
         return []
     if (other := image.virtual_hosts.get(prefix := VirtualHost(name).prefix)) is not None:
-        raise AlreadyExists(f"virtual host {other.name!r} already uses the prefix {prefix}", field="name")
+        raise AlreadyExists(
+            f"virtual host {other.name!r} already uses the prefix {prefix} for its topic and exchange names: choose "
+            "another name",
+            field="name",
+        )
     if len(image.virtual_hosts) >= VIRTUAL_HOSTS_MAX:
         raise PreconditionFailed(
             f"the cluster has reached the limit of {VIRTUAL_HOSTS_MAX} virtual hosts: delete some first", field="name"

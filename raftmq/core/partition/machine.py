@@ -329,7 +329,9 @@ class PartitionMachine(StateMachine):
             raise poison(entry, f"holds {error}") from None
         objection = self.queues.objection(settles, entry.log_tick)
         if objection:
-            raise poison(entry, f"holds an invalid settlement of queue messages: {objection}")
+            raise poison(
+                entry, f"holds an invalid settlement (such as an acknowledgement) of queue messages: {objection}"
+            )
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:

@@ -444,7 +444,8 @@ def _check_record_headers(headers: Sequence[types_pb2.Header], field: str, recor
 def _check_flags(header: types_pb2.BatchHeader, path: str, transaction: types_pb2.Transaction | None) -> None:
     if header.flags & FLAG_SPARSE:
         raise InvalidArgument(
-            "a producer must not set the sparse flag, which is reserved for the broker", field=f"{path}.flags"
+            "a producer must not set the sparse flag (for batches with offset gaps), which is reserved for the broker",
+            field=f"{path}.flags",
         )
     if header.flags & ~FLAG_TRANSACTIONAL:
         raise InvalidArgument(f"the batch flags {header.flags:#x} contain unknown bits", field=f"{path}.flags")

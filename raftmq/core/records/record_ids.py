@@ -23,7 +23,7 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
     """Raise InvalidArgument unless `ids` has one valid deduplication id for each of `count` records."""
     if len(ids) != count:
         raise InvalidArgument(
-            f"each plain record needs one deduplication id, but there are {len(ids)} ids for {count} records",
+            f"each record needs one deduplication id, but there are {len(ids)} ids for {count} records",
             field=field,
         )
     if count > RECORD_IDS_MAX:

@@ -363,7 +363,7 @@ class BackupJob:
         assert file is not None
         last = head.meta.index
         if log.next_index != last + 1 or (log.end.term, log.end.chain) != (head.meta.term, head.chain):
-            raise DataLoss("the log does not match the snapshot")
+            raise DataLoss("the log entries received for a partition's backup do not end where its snapshot ends")
         one.entry = file.finish(one.topic.name, one.partition.partition, last)
 
     # -- the consistent cut ------------------------------------------------------------------------------------------

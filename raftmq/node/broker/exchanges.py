@@ -219,7 +219,10 @@ class PublishMethod:
         result, batch = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES), request.batch
         try:
             if any(one.HasField("error") and grpc_status.from_message(one.error).retriable for one in appended):
-                raise Unavailable("delivery to transient queues was skipped because a topic failed: retry the publish")
+                raise Unavailable(
+                    "delivery to transient queues was skipped because the write to a destination topic failed: retry "
+                    "the publish"
+                )
             records = request.records or decode_records(batch.header, batch.records)
             if len(records) * len(queues) > RECORDS_MAX:
                 raise MessageTooLarge(

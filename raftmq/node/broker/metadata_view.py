@@ -192,7 +192,9 @@ class MetadataView:
         replicas = (self.local_partitions.replicas.group(partition.group) for partition in topic.partitions)
         machines = (replica.machine for replica in replicas if replica is not None)
         if any(isinstance(machine, PartitionMachine) and machine.mirror.is_fenced for machine in machines):
-            raise NotReady(f"topic {topic.name} is read-only until its promotion has finished", field="topic")
+            raise NotReady(
+                f"topic {topic.name} is read-only until its promotion from a mirror has finished", field="topic"
+            )
         raise TopicReadOnly(f"topic {topic.name} is a mirror, and is read-only until it is promoted", field="topic")
 
     def expect_version(self, needed: int) -> None:

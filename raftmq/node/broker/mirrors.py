@@ -67,14 +67,16 @@ class MirrorService:
         expect_set(request, "partition")
         group = self._view.partition(topic, request.partition).group
         if not topic.mirror_source:
-            raise MirrorFenced(f"topic {topic.name} is not mirrored: it may have been promoted", field="topic")
+            raise MirrorFenced(
+                f"topic {topic.name} is not mirrored: it may have been promoted to a writable topic", field="topic"
+            )
         return topic, group
 
     def _leader(self, group: GroupId) -> MirrorLeader:
         """Return the mirror state of a partition whose leader is this node and is serving."""
         replica = led(self._view.local_partitions.replicas, group)
         if replica.leadership is None or not replica.can_serve():
-            raise NoLeader("this node has only just been elected: try again")
+            raise NoLeader("this node has only just been elected leader: try again")
         return replica.leadership.mirror
 
     async def _until_serving(self, group: GroupId, context: CallContext) -> None:
@@ -141,7 +143,9 @@ class MirrorService:
         topic = self._view.topic(request.topic)
         partitions = self._view.partitions(topic, request.partitions)
         if not topic.mirror_source:
-            raise PreconditionFailed(f"topic {topic.name} is not mirrored: it may have been promoted", field="topic")
+            raise PreconditionFailed(
+                f"topic {topic.name} is not mirrored: it may have been promoted to a writable topic", field="topic"
+            )
         if len(request.partitions) == 1:
             return Target(partitions[0].group, LIMIT_MS)
 
@@ -226,6 +230,8 @@ class MirrorService:
             try:
                 await self._dispatcher.fan_out(FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own)
             except MirrorFenced:
-                raise NoLeader(f"another call has just promoted topic {topic.name}: try again") from None
+                raise NoLeader(
+                    f"another call has just promoted topic {topic.name} from a mirror to a writable topic: try again"
+                ) from None
             await self._view.decide(lambda image: promote_topic(image, topic.topic_id, len(fences)), context)
         return mirrors_pb2.PromoteTopicResponse(header=self._view.controller_header())

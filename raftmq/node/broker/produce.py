@@ -240,7 +240,7 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         if request.message_id:
             raise InvalidArgument("the message id of a batch must be set in the batch header", field="message_id")
     elif not request.records:
-        raise InvalidArgument("a request must have a batch or plain records", field="batch")
+        raise InvalidArgument("a request must have an encoded batch or a list of plain records", field="batch")
     if request.message_id:
         check_message_id(request.message_id, "message_id")
     if request.record_ids:

@@ -281,10 +281,14 @@ class DiskEpochs:
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
         except DecodeError:
-            raise InvalidArgument("a peer's request to record its disk epoch is malformed") from None
+            raise InvalidArgument(
+                "a peer's request to record its disk epoch (a counter that detects disk rollbacks) is malformed"
+            ) from None
         if message.witness_store != self._me.store:
             raise PreconditionFailed(
-                "a peer's request to record its disk epoch is addressed to a different disk", field="witness_store"
+                "a peer's request to record its disk epoch (a counter that detects disk rollbacks) is addressed to a "
+                "different disk",
+                field="witness_store",
             )
         disk, shown = StoreId(message.disk.store), from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None

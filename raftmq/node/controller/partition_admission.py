@@ -69,9 +69,9 @@ class Capacity:
         expected = late * (present + more) // max(present, UNCOUNTED)
         if expected > self._late_max:
             raise PreconditionFailed(
-                f"node {node} is busy: it lags by up to {late / 1000:.1f} s with {present} replicas, and {more} more "
-                f"would raise that to {expected / 1000:.1f} s, above the limit of {self._late_max / 1000:.1f} s. Use "
-                "fewer partitions, delete topics, or add nodes or CPUs",
+                f"node {node} is busy: its event loop lags by up to {late / 1000:.1f} s with {present} replicas, and "
+                f"{more} more would raise that to {expected / 1000:.1f} s, above the limit of "
+                f"{self._late_max / 1000:.1f} s. Use fewer partitions, delete topics, or add nodes or CPUs",
                 field="partitions",
             )
 

@@ -423,7 +423,7 @@ class Recovery:
             async with asyncio.timeout(timeout_ms / 1000):
                 await done
         except TimeoutError:
-            raise NotReady("the disk did not respond in time: check the plan again") from None
+            raise NotReady("the disk did not respond in time during recovery: check the recovery plan again") from None
 
     # -- disks that come back ----------------------------------------------------------------------------------------
 

@@ -221,7 +221,7 @@ class LocalPartitions(PartitionReader):
     def _leader(self, group_id: GroupId) -> PartitionLeader:
         leader = self._led(group_id).leadership
         if leader is None:
-            raise NoLeader("this node has only just been elected: try again")
+            raise NoLeader("this node has only just been elected leader: try again")
         return leader
 
     def _expect_memory(self, size: int) -> None:
@@ -338,7 +338,10 @@ class LocalPartitions(PartitionReader):
         while (bounds := self._bounds(self._led(group_id))).log_start_offset < before:
             now = self._clock.tick()
             if now >= deadline:
-                raise DeadlineExceeded("queue groups are still copying their in-flight messages out of the log")
+                raise DeadlineExceeded(
+                    "the records cannot be deleted yet: queue groups are still copying their in-flight messages out of "
+                    "the log"
+                )
             trim = self.replicas.maintenance.deletion(group_id, before, now)
             if trim is None:
                 await asyncio.sleep(ROOM_LOOK_MS / 1000)

@@ -145,7 +145,7 @@ class LogEnd:
             if payload.base_offset != self.offset or not chain_follows(self.chain, payload):
                 raise CorruptEntry(
                     f"the leader's entry {entry.index} of term {entry.term} does not continue this replica's log: "
-                    "one of the two is damaged (chain hash or offset differs)"
+                    "one of the two is damaged (the running checksum of the log or the offset differs)"
                 )
             sealed = payload
         else:

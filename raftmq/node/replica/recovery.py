@@ -73,11 +73,12 @@ class ReplicaOpener:
         last = LogIndex(row.raft_start - 1) if end is None else end.index
         if machine.applied_index > last:
             raise StorageError(
-                f"group {row.group}: derived state is at log index {machine.applied_index}, but the log ends at {last}"
+                f"group {row.group}: the state machine is at log index {machine.applied_index}, but the log ends at "
+                f"{last}"
             )
         if machine.applied_index < row.raft_start - 1:
             raise StorageError(
-                f"group {row.group}: derived state is at log index {machine.applied_index}, but the log begins "
+                f"group {row.group}: the state machine is at log index {machine.applied_index}, but the log begins "
                 f"at {row.raft_start}"
             )
         restored = InitialState(
@@ -109,7 +110,9 @@ def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
         try:
             machine.restore(rows)
         except CorruptState as error:
-            raise StorageError(f"group {row.group}: derived state cannot be read: {error}") from error
+            raise StorageError(
+                f"group {row.group}: the state machine's derived state cannot be read: {error}"
+            ) from error
     return machine
 
 
@@ -122,7 +125,9 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     chain = row.anchor.chain
     for entry in store.scan_headers(row.generation, row.raft_start):
         if not chain_follows(chain, entry):
-            raise StorageError(f"group {row.group}: the chain of hashes breaks at log index {entry.index}")
+            raise StorageError(
+                f"group {row.group}: the log's running checksum does not match at log index {entry.index}"
+            )
         if not runs or runs[-1][0] != entry.term:
             runs.append((entry.term, entry.index))
         if entry.index <= applied:

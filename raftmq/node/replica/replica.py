@@ -439,7 +439,7 @@ class Replica:
         last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
         if last.next_offset > log_start:
             raise CorruptEntry(
-                f"trimming the log would remove entry {last.index}, whose records must still be readable"
+                f"removing old log entries would remove entry {last.index}, whose records must still be readable"
             )
         if self.compaction_state.segment is not None:
             segment = self.compaction_state.trimmed(last.next_offset, log_start)
@@ -478,7 +478,7 @@ class Replica:
         """Return the entry at `index`, possibly without its payload. Unwritten entries are always in the cache."""
         entry = self.tail.get(index) or next(self._store.scan_headers(self.generation, index), None)
         if entry is None:
-            raise StorageError(f"generation {self.generation} has no entry {index}")
+            raise StorageError(f"the replica's stored log has no entry {index} (storage generation {self.generation})")
         return entry
 
     def trim_tail(self, budget: int) -> None:

@@ -22,7 +22,7 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
     try:
         return decode(row, payload)
     except CorruptEntry as error:
-        raise StorageError(f"an entry of generation {generation} is corrupt: {error}") from error
+        raise StorageError(f"a Raft log entry on disk is corrupt (storage generation {generation}): {error}") from error
 
 
 def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
@@ -34,8 +34,14 @@ def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]
     expected, chain = first, None
     for entry in entries:
         if entry.index != expected:
-            raise StorageError(f"the log of generation {generation} has entry {entry.index} where {expected} should be")
+            raise StorageError(
+                f"a replica's stored log has entry {entry.index} where {expected} should be (storage generation "
+                f"{generation})"
+            )
         if chain is not None and not chain_follows(chain, entry):
-            raise StorageError(f"generation {generation}: the chain of hashes breaks at entry {entry.index}")
+            raise StorageError(
+                f"the running checksum of a replica's stored log does not match at entry {entry.index} (storage "
+                f"generation {generation})"
+            )
         expected, chain = LogIndex(entry.index + 1), entry.chain
         yield entry

@@ -64,7 +64,10 @@ def pair_number(key: bytes, generation: Generation) -> int:
         raise StorageError(f"a stored key must be {_PAIR.size} bytes long, but this one has {len(key)}: {key.hex()}")
     found, number = _PAIR.unpack(key)
     if found != generation:
-        raise StorageError(f"a scan of generation {generation} returned a key of generation {found}")
+        raise StorageError(
+            f"the database returned another replica's data: a scan of generation {generation} returned a key of "
+            f"generation {found}"
+        )
     return int(number)
 
 
@@ -110,7 +113,10 @@ def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:
     """Return what follows the generation and kind in a ``state`` key. Raises StorageError if either differs."""
     prefix = _STATE.pack(generation, kind)
     if not key.startswith(prefix):
-        raise StorageError(f"a scan of generation {generation}, kind {kind} returned the out-of-range key {key.hex()}")
+        raise StorageError(
+            f"a replica's stored state cannot be read: a scan of generation {generation}, kind {kind} returned the "
+            f"out-of-range key {key.hex()}"
+        )
     return key[len(prefix) :]
 
 

@@ -74,7 +74,8 @@ class StoredLogs:
                 entries.append(entry)
         if len(entries) != last - first + 1:
             raise StorageError(
-                f"generation {generation} has no entry {first + len(entries)} (the read requested entries up to {last})"
+                f"a replica's stored log has no entry {first + len(entries)} (storage generation {generation}; the "
+                f"read requested entries up to {last})"
             )
         return entries
 
@@ -96,7 +97,9 @@ class StoredLogs:
                 base, row = Offset(pair_number(key, generation)), decode_offset(value)
                 if base != expected:
                     missing = offset if expected is None else expected
-                    raise StorageError(f"generation {generation}: no batch holds offset {missing}")
+                    raise StorageError(
+                        f"no batch holds offset {missing} in a replica's stored log (storage generation {generation})"
+                    )
                 expected = Offset(base + row.count)
                 size += row.payload_length + len(row.header)
                 if expected > end or (batches and size > max_bytes):
@@ -137,7 +140,10 @@ class StoredLogs:
 def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None) -> LogEntry:
     entry = decode_entry(generation, row, payload)
     if (index := pair_number(key, generation)) != entry.index:
-        raise StorageError(f"generation {generation}: the key of log entry {index} holds entry {entry.index}")
+        raise StorageError(
+            f"the database is corrupt: the key of log entry {index} holds entry {entry.index} instead (storage "
+            f"generation {generation})"
+        )
     return entry
 
 

@@ -357,7 +357,8 @@ class MemoryStore:
             found.append(entry)
         if len(found) != last - first + 1:
             raise StorageError(
-                f"generation {generation} has no entry {first + len(found)} (the read requested entries up to {last})"
+                f"a replica's stored log has no entry {first + len(found)} (storage generation {generation}; the read "
+                f"requested entries up to {last})"
             )
         return found
 
@@ -377,7 +378,9 @@ class MemoryStore:
         for entry in self._readable(generation, found_on_disk):
             if entry.base_offset != expected:
                 missing = offset if expected is None else expected
-                raise StorageError(f"generation {generation}: no batch holds offset {missing}")
+                raise StorageError(
+                    f"no batch holds offset {missing} in a replica's stored log (storage generation {generation})"
+                )
             expected = entry.next_offset
             size += len(entry.payload) + len(entry.inline)
             if expected > end or (found and size > max_bytes):
@@ -431,7 +434,7 @@ class MemoryStore:
     def _readable(self, generation: Generation, entries: Sequence[LogEntry]) -> Iterator[LogEntry]:
         for entry in entries:
             if (generation, entry.index) in self._disk.damaged:
-                raise StorageError(f"entry {entry.index} of generation {generation} is damaged")
+                raise StorageError(f"Raft log entry {entry.index} is damaged (storage generation {generation})")
             yield entry
 
     # -- writes ----------------------------------------------------------------------------------------------------

@@ -108,7 +108,10 @@ def _find(directory: DataDirectory) -> _Found:
     except MarkerLost as problem:
         found = _Found(StoreId(0), None, str(problem))
     if found.mark != FOUNDING and not directory.has_database:
-        raise StorageRefused(f"{directory.path} has a sync checkpoint but no database. {_START_OVER}")
+        raise StorageRefused(
+            f"{directory.path} has a sync checkpoint (the file that records the last synced write) but no database. "
+            f"{_START_OVER}"
+        )
     return found
 
 

@@ -129,7 +129,9 @@ class RocksStore(StoredLogs):
             self._marker.settle()
             self._settled_at = time.monotonic()
         except OSError as error:
-            raise self._database.fail("the sync checkpoint cannot be synced", error) from error
+            raise self._database.fail(
+                "the sync checkpoint (the file that records the last synced write) cannot be synced", error
+            ) from error
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         suspect_all(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
@@ -179,7 +181,9 @@ class RocksStore(StoredLogs):
         try:
             self._marker.note(mark)
         except OSError as error:
-            raise self._database.fail("the sync checkpoint cannot be written", error) from error
+            raise self._database.fail(
+                "the sync checkpoint (the file that records the last synced write) cannot be written", error
+            ) from error
 
     def close(self) -> None:
         """Flush, close, unlock. Idempotent. After a failure nothing is flushed. Raises StorageError."""

@@ -86,7 +86,8 @@ def decode_replica(value: bytes) -> ReplicaRow:
         )
     if len(message.anchor_chain) != CHAIN_BYTES:
         raise StorageError(
-            f"a chain hash must be {CHAIN_BYTES} bytes long, but this one has {len(message.anchor_chain)}"
+            f"the running checksum of a replica's log must be {CHAIN_BYTES} bytes long, but this one has "
+            f"{len(message.anchor_chain)}"
         )
     vote = _decode_id(message.vote) if message.HasField("vote") else None
     return ReplicaRow(

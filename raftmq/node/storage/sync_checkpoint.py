@@ -66,13 +66,13 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
     """Decode one slot of the sync checkpoint file. Raises MarkerLost if it does not start with an intact mark."""
     if len(slot) < _SLOT.size + _CRC.size:
-        raise MarkerLost(f"a marker file slot of {len(slot)} bytes is too short")
+        raise MarkerLost(f"a record in the sync checkpoint file is too short, at {len(slot)} bytes")
     body = slot[: _SLOT.size]
     if _CRC.unpack_from(slot, _SLOT.size)[0] != crc32c(body):
-        raise MarkerLost("marker file slot checksum mismatch")
+        raise MarkerLost("a record in the sync checkpoint file fails its checksum")
     magic, fmt, store, boot, sequence, term, groups = _SLOT.unpack(body)
     if magic != _MAGIC or fmt != _FORMAT:
-        raise MarkerLost(f"a marker file slot has the unknown format {magic!r} {fmt}")
+        raise MarkerLost(f"a record in the sync checkpoint file has the unknown format {magic!r} {fmt}")
     return StoreId(store), MarkerRecord(BootCount(boot), sequence, Term(term), groups)
 
 

@@ -178,7 +178,7 @@ class _Check:
         if entry.index != index:
             report.problem(f"the row of entry {index} holds entry {entry.index}")
         if chain is not None and not chain_follows(chain, entry):
-            report.problem(f"the chain of hashes breaks at entry {index}")
+            report.problem(f"the running checksum of the log does not match at entry {index}")
         if chain is not None:
             self._check_order(entry, last)
         self._last = entry

@@ -31,7 +31,7 @@ async def check_encryption(config: NodeConfig) -> None:
         return
     mine, theirs = ("plain text", "TLS") if cluster.tls is None else ("TLS", "plain text")
     raise CutOff(
-        f"it would be cut off: its cluster.yml allows only {mine}, but running nodes ({others}) accept only "
-        f"{theirs}. To switch, every node must accept both for a while: restart the nodes one at a time with "
-        "'allow_plain_text: true' under 'tls'"
+        f"it would be cut off from the other nodes: its cluster.yml allows only {mine}, but running nodes ({others}) "
+        f"accept only {theirs}. To switch, every node must accept both for a while: restart the nodes one at a time "
+        "with 'allow_plain_text: true' under 'tls'"
     )

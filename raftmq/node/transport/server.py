@@ -255,7 +255,9 @@ class PeerServer:
         if hello.channel not in [int(channel) for channel in Channel]:
             raise HelloRefused(f"the peer requested the unknown channel {hello.channel}")
         if not (1 <= peer.store <= NUMBER_MAX and 1 <= peer.boot <= NUMBER_MAX):
-            raise HelloRefused("the sender's store id or boot count is missing or too large")
+            raise HelloRefused(
+                "a peer's handshake is invalid: the sender's store id or boot count is missing or too large"
+            )
         if peer.boot < newest:
             raise HelloRefused(
                 f"boot count {peer.boot} of node {peer.node} is stale: the node has already connected with "

@@ -99,7 +99,7 @@ def _decode_head(wire: peer_pb2.SnapshotHead) -> SnapshotHead:
     if max(wire.anchor_offset, wire.anchor_log_tick, wire.anchor_wall_ms) > NUMBER_MAX:
         raise MalformedFrame("the offset or a timestamp at the start of a snapshot's log is too large")
     if not len(wire.chain) == len(wire.anchor_chain) == CHAIN_BYTES:
-        raise MalformedFrame(f"a chain hash must be {CHAIN_BYTES} bytes long")
+        raise MalformedFrame(f"the running checksum of a snapshot's log must be {CHAIN_BYTES} bytes long")
     return SnapshotHead(
         SnapshotMeta(LogIndex(wire.index), Term(wire.term), membership_from_proto(wire.membership)),
         wire.chain,

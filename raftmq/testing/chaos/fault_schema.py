@@ -464,7 +464,10 @@ class StrikeApplication(Timed):
     @model_validator(mode="after")
     def _cuts_everything(self) -> Self:
         if self.manner == "cut" and (self.count > 1 or (self.process and not self.after_output)):
-            raise ValueError("a cut affects the whole application, so it takes no 'process' or 'count'")
+            raise ValueError(
+                "the manner 'cut' disconnects the whole application from the cluster, so it takes no 'process' or "
+                "'count'"
+            )
         return self
 
 

@@ -147,9 +147,9 @@ class StoreConformance:
         outsider.noop(term=9)
         outsider.noop(term=9)
         store.write([put(log.entries), put([outsider.entries[4]])])
-        with pytest.raises(StorageError, match="chain of hashes breaks at entry 5"):
+        with pytest.raises(StorageError, match=r"running checksum .* does not match at entry 5"):
             list(store.scan_headers(GENERATION, LogIndex(1)))
-        with pytest.raises(StorageError, match="chain of hashes breaks at entry 5"):
+        with pytest.raises(StorageError, match=r"running checksum .* does not match at entry 5"):
             store.read_entries(GENERATION, LogIndex(4), LogIndex(5), EVERYTHING)
 
     def test_a_scan_sees_the_log_as_it_was_when_it_was_asked_for(self, store: Store) -> None:

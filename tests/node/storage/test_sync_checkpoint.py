@@ -87,7 +87,7 @@ def test_two_torn_slots_are_no_marker(path: Path) -> None:
     tear(path, 0)
     assert read_marker(path)[1] == mark(3)
     tear(path, 1)
-    with pytest.raises(MarkerLost, match="damaged: marker file slot checksum mismatch"):
+    with pytest.raises(MarkerLost, match="damaged: a record in the sync checkpoint file fails its checksum"):
         read_marker(path)
 
 

@@ -347,7 +347,7 @@ def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])
     store.close()
-    assert any(f"breaks at entry {TRIMMED_TO}" in error for error in errors(verify(path)))
+    assert any(f"checksum of the log does not match at entry {TRIMMED_TO}" in error for error in errors(verify(path)))
 
 
 def test_state_of_a_later_entry_than_the_stored_producers_is_found(flushed: Path, tmp_path: Path) -> None:

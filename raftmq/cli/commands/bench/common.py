@@ -34,9 +34,14 @@ ClusterOption = Annotated[
         "--cluster", help="Start a temporary three-node cluster in a new directory, and remove it afterwards."
     ),
 ]
-TlsOption = Annotated[bool, typer.Option("--tls", help="Enable TLS and ACLs on the temporary cluster of --cluster.")]
+TlsOption = Annotated[
+    bool, typer.Option("--tls", help="Enable TLS and ACLs on the temporary cluster that --cluster starts.")
+]
 DirectoryOption = Annotated[
-    Path, typer.Option("--directory", metavar="DIR", help="The data directory for the temporary cluster of --cluster.")
+    Path,
+    typer.Option(
+        "--directory", metavar="DIR", help="The data directory for the temporary cluster that --cluster starts."
+    ),
 ]
 ChartOption = Annotated[
     Path | None,

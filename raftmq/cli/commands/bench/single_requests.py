@@ -47,13 +47,13 @@ class CallsBenchmark:
     concurrency: Annotated[int, typer.Option(min=1, help="Number of requests in flight per producer.")] = MANY
     producers: Annotated[int, typer.Option(min=1, help="Number of producer processes.")] = 1
     stream: Annotated[
-        bool, typer.Option("--stream", help="Send requests on a ProduceStream instead of as unary calls.")
+        bool, typer.Option("--stream", help="Send produce requests on one gRPC stream instead of as unary calls.")
     ] = False
     packed: Annotated[
         bool,
         typer.Option(
             "--packed",
-            help="Send through the Python client, which batches the records of concurrent callers on a ProduceStream.",
+            help="Send through the Python client, which batches the records of concurrent callers on one gRPC stream.",
         ),
     ] = False
 

@@ -72,12 +72,17 @@ def everything(
         typer.Option(
             "--readme",
             metavar="FILE",
-            help="Write a one-line summary of each benchmark between the two markers in this file.",
+            help="Write a one-line summary of each benchmark between the 'bench: begin' and 'bench: end' comments of "
+            "this Markdown file.",
         ),
     ] = None,
     details: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Write the full results table between the two markers in this file."),
+        typer.Option(
+            metavar="FILE",
+            help="Write the full results table between the 'bench: begin' and 'bench: end' comments of this Markdown "
+            "file.",
+        ),
     ] = None,
     tls: TlsOption = False,
     directory: DirectoryOption = DIRECTORY,

@@ -33,7 +33,8 @@ async def import_policies(
             applied = plan.policy_of(local_name(key), QUORUM)
             if applied is not None and any(policy.name in (applied.name, applied.operator_name) for policy in new):
                 raise PreconditionFailed(
-                    f"they would also change {key}, a queue of SQS or gRPC clients; 'raftmq policy set' allows that"
+                    f"the imported policies would also change {key}, a queue of SQS or gRPC clients; "
+                    "'raftmq policy set' allows that"
                 )
         for policy in () if dry_run else new:
             await client.policies.set(

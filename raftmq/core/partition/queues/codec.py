@@ -65,11 +65,13 @@ def read_settles(stored: bytes) -> tuple[Settle, ...]:
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:
-        raise ValueError("queue settlements that cannot be decoded") from None
+        raise ValueError("queue settlements (such as acknowledgements) that cannot be decoded") from None
     ops = command_from_proto(parse_strictly(queues_pb2.QueueCommand, command)).ops
     settles = tuple([op for op in ops if isinstance(op, Settle)])
     if not settles or len(settles) != len(ops):
-        raise ValueError("a batch whose attached queue operations are missing or are not all settlements")
+        raise ValueError(
+            "a batch whose attached queue operations are missing or are not all settlements (such as acknowledgements)"
+        )
     return settles
 
 

@@ -190,7 +190,9 @@ class QueueGroup:
                 leased = (offset for _, lease in self.leases for offset in lease.open_offsets())
                 return iter(sorted(offset for offset in leased if offset >= first))
             case RecordState.CLOSED:
-                raise ValueError("closed records cannot be listed, because the queue group tracks only open ones")
+                raise ValueError(
+                    "finished (closed) messages cannot be listed, because the queue group tracks only unfinished ones"
+                )
 
     def is_idle(self, offset: int) -> bool:
         """Return whether the record is idle, which means ready, waiting or delayed."""

@@ -154,7 +154,8 @@ class Lease:
             )
         if lease.origin and len(lease.offsets) != 1:
             raise ValueError(
-                f"a lease that was split off for its own deadline must hold one record, not {len(lease.offsets)}"
+                "a stored lease that gives one message a separate deadline must hold one record, not "
+                f"{len(lease.offsets)}"
             )
         if len(lease.secret) != SECRET_BYTES:
             raise ValueError(f"a stored lease has a secret with an invalid length of {len(lease.secret)} bytes")

@@ -285,7 +285,9 @@ class ProcessedKeys:
         """Restore a row. Rows must arrive in order of number. Raises ValueError or DecodeError."""
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
-            raise ValueError(f"stored processed key {number} is a duplicate, or its number is out of range")
+            raise ValueError(
+                f"stored deduplication key {number} of a queue group is a duplicate, or its number is out of range"
+            )
         self._known[row.key] = Processed(number, row.offset, row.wall_ms)
         self._order.append(row.key)
 

@@ -128,7 +128,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
         case StateKind.QUEUE_OPEN:
             bits = int.from_bytes(queues_pb2.QueueOpenRow.FromString(value).open, "little")
             if bits >> WIDTH:
-                raise ValueError("a stored bitmap of open offsets is larger than one page")
+                raise ValueError("a stored bitmap of a queue group's unfinished offsets is larger than one page")
             group.open.set_page(number, bits)
         case StateKind.QUEUE_LEASE:
             group.leases.add(LeaseId(number), Lease.decode(value))

@@ -322,7 +322,7 @@ async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
         )
         gone += request.max_messages - (await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, asked)).total
     if gone:
-        raise outdated(f"{gone:,} of its dead letters have been redriven or dropped")
+        raise outdated(f"{gone:,} of the selected dead letters have already been redriven or dropped")
 
 
 def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:

@@ -119,7 +119,9 @@ def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
     try:
         return None if row is None else SegmentRow.decode(row)
     except CorruptSegment as error:
-        raise StorageError(f"generation {generation}: {error}") from error
+        raise StorageError(
+            f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
+        ) from error
 
 
 def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
@@ -132,7 +134,9 @@ def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: N
             return _SliceBuilder(store, order, breathe).without_deletions()
         return _SliceBuilder(store, order, breathe).with_entries()
     except CorruptSegment as error:
-        raise StorageError(f"generation {order.generation}: {error}") from error
+        raise StorageError(
+            f"a replica's compacted log is corrupt (storage generation {order.generation}): {error}"
+        ) from error
 
 
 class _SliceBuilder:
@@ -422,7 +426,9 @@ def read_segment_records(
             if size >= max_bytes:
                 break
     except CorruptSegment as error:
-        raise StorageError(f"generation {generation}: {error}") from error
+        raise StorageError(
+            f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
+        ) from error
     return SegmentRead(batches, batches[-1].next_offset if batches else segment.before)
 
 
@@ -449,7 +455,9 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
         try:
             is_late = decode_kept(first[1]).wall_ms >= wall_ms
         except CorruptSegment as error:
-            raise StorageError(f"generation {generation}: {error}") from error
+            raise StorageError(
+                f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
+            ) from error
         if is_late:
             high, found = middle, offset
         else:
@@ -463,7 +471,9 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
     try:
         return begin if first is None else key_offset(first[0])
     except CorruptSegment as error:
-        raise StorageError(f"generation {generation}: {error}") from error
+        raise StorageError(
+            f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
+        ) from error
 
 
 def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
@@ -475,7 +485,9 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
         except CorruptSegment as error:
-            raise StorageError(f"generation {generation}: {error}") from error
+            raise StorageError(
+                f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
+            ) from error
         if not (is_old or spare >= len(value)) or count == EXPIRED_MAX:
             break
         spare -= len(value)

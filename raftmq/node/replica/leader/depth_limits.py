@@ -166,7 +166,8 @@ class DepthLimiter:
         alone = Depth(batch.count, size, 0).beyond(limit)
         if alone is not None:
             raise MessageTooLarge(
-                f"the batch has {alone[1]} {alone[0]}, but the topic's limit per partition is {alone[2]}", field="batch"
+                f"the batch has {alone[1]} {alone[0]}, but the topic's backlog limit per partition is {alone[2]}",
+                field="batch",
             )
         depth = measured(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
         if limit.overflow is Overflow.DROP_LOWEST_PRIORITY:

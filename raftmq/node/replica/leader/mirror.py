@@ -53,7 +53,10 @@ class MirrorLeader:
     def admit(self) -> None:
         """Raise an error unless the mirror may change the partition now. The leader must be serving."""
         if self._state.is_fenced:
-            raise MirrorFenced("the partition no longer accepts its mirror, because the topic is being promoted")
+            raise MirrorFenced(
+                "the partition no longer accepts mirrored records, because the topic is being promoted to a writable "
+                "topic"
+            )
         if not self._state.accepts(self._replica.end_offset):
             raise PreconditionFailed(
                 f"the partition cannot be mirrored: it has other records from offset {self._state.end_offset} on"

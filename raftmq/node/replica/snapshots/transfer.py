@@ -207,7 +207,7 @@ class SnapshotSender:
                 # The row names the new generation as soon as a snapshot takes the place of this one.
                 if replica is None or replica.row.generation != cut.generation or replica.row.raft_start > index:
                     raise Unavailable(
-                        f"entry {index} of group {group_id} was trimmed during the snapshot transfer"
+                        f"entry {index} of group {group_id} was removed from the log during the snapshot transfer"
                     ) from None
                 if is_last:
                     self._replicas.rebuilder.found(replica, loss.message)

@@ -241,7 +241,9 @@ def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
     else:
         raise ValueError("the password must be a string")
     if user.name == _GUEST and is_default:
-        raise ValueError("RabbitMQ accepts its default login only from localhost, and raftmq has no such limit")
+        raise ValueError(
+            "RabbitMQ accepts its default login guest/guest only from localhost, and raftmq has no such limit"
+        )
     return make
 
 

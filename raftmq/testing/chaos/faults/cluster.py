@@ -221,7 +221,7 @@ class OutliveFault(Fault[Outlive]):
         while not _is_outlived(had, await self._starts()):
             if asyncio.get_running_loop().time() > deadline:
                 raise NotAsPlanned(
-                    f"the other nodes did not trim the log entries that node {node} needs within "
+                    f"the other nodes did not delete the old log entries that node {node} needs within "
                     f"{REMOVED_SECONDS:.0f} s"
                 )
             await asyncio.sleep(0.25)

@@ -54,7 +54,7 @@ class UpgradeFault(Fault[Upgrade]):
     async def _cluster_version(self) -> ClusterVersion:
         version = (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
         if version is None:
-            raise NotAsPlanned("the previous release must report its cluster version, and this one is too old")
+            raise NotAsPlanned("the previous release is too old for this fault: it does not report its cluster version")
         return version
 
     async def heal(self) -> None:
