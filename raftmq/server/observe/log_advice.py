@@ -28,6 +28,10 @@ ADVICE = {
         "This node rejects the key. Copy the seed file from a node that has it, and make it readable for this node's "
         "user. If the seed was retired, run 'raftmq user withdraw-key ID'."
     ),
+    "a process cannot join the cluster": (
+        "The host keeps serving with its other processes, and retries every few seconds. Fix the cause that 'reason' "
+        "names, or lower 'processes' in cluster.yml."
+    ),
     "keys of an issuer cannot be read": (
         "Its tokens are verified with the keys that were last read, and rejected if there are none. Check this "
         "issuer's 'keys' in cluster.yml, and that the node can reach that address."

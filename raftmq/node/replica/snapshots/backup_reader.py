@@ -82,7 +82,9 @@ class LogCopies:
         while index <= last:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
-                raise NotReady(f"the log of group {replica.id} was truncated or replaced by a snapshot during the read")
+                raise NotReady(
+                    f"the log of group {replica.id} lost old entries or was replaced by a snapshot during the read"
+                )
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
 
@@ -107,7 +109,7 @@ class LogCopies:
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
-        raise NotReady(f"the log of group {group_id} was truncated or replaced by a snapshot during the read")
+        raise NotReady(f"the log of group {group_id} lost old entries or was replaced by a snapshot during the read")
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
