@@ -141,7 +141,7 @@ class Upgrade(Rolling):
     @model_validator(mode="after")
     def _raises_only_after_upgrade(self) -> Self:
         if self.raise_version and self.to == "previous":
-            raise ValueError("'raise_version' must not be set for a downgrade")
+            raise ValueError("'raise_version' must not be set for a downgrade, which needs the old cluster version")
         return self
 
 

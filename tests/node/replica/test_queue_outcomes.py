@@ -51,14 +51,11 @@ async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
     group = group_of(leased())
     answers: list[QueueAnswer | RaftmqError] = [Extended(1), rejection]
 
-    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
+    def submit(op: QueueOp, done, enlistment: object = None) -> None:
         assert isinstance(op, Extend)
-        answer = answers.pop(0)
-        if isinstance(answer, RaftmqError):
-            raise answer
-        return answer
+        done(answers.pop(0))
 
-    group.leader.execute = ask  # type: ignore[method-assign]
+    group.leader.submit = submit
     claims = [DeliveryToken(1, 0, SECRET), DeliveryToken(2, 1, SECRET)]
     with pytest.raises(expected) as caught:
         await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))

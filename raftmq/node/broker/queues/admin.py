@@ -434,7 +434,8 @@ def _check_keys(keys: Sequence[bytes]) -> None:
     for position, key in enumerate(keys):
         if not 1 <= len(key) <= PROCESSED_KEY_BYTES_MAX:
             raise InvalidArgument(
-                f"a key must have 1 to {PROCESSED_KEY_BYTES_MAX} bytes, but has {len(key)}", field=f"keys[{position}]"
+                f"a deduplication key must have 1 to {PROCESSED_KEY_BYTES_MAX} bytes, but has {len(key)}",
+                field=f"keys[{position}]",
             )
 
 
