@@ -85,17 +85,17 @@ class Settled(Partition):
 
 async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], messages: int = 1) -> None:
     """Run the worker until `messages` messages are settled."""
-    settled, stop, count = worker._forget, asyncio.Event(), 0
+    stop, count = asyncio.Event(), 0
 
-    def forget(delivery: Any) -> None:
+    def forget(*deliveries: Any) -> None:
         nonlocal count
-        count += 1
-        settled(delivery)
+        count += len(deliveries)
+        settled(*deliveries)
         if count == messages:
             stop.set()
 
-    worker._forget = forget  # type: ignore[method-assign]
     async with worker:
+        settled, worker._leases.forget = worker._leases.forget, forget
         await worker.run(handle, stop=stop)
 
 

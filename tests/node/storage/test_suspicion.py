@@ -159,7 +159,7 @@ def test_without_a_marker_nothing_is_believed(path: Path, damage: Callable[[Path
     damage(path / "marker")
     store = RocksStore(path, node=NODE)
     assert store.identity.suspect
-    assert "marker" in (store.suspect_reason or "")
+    assert "sync checkpoint" in (store.suspect_reason or "")
     assert store.identity.lost is not None
     assert store.identity.lost.group == UNKNOWN_GROUP
     assert_suspect(store.replicas(), TERM + 1)
