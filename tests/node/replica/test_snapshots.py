@@ -504,5 +504,6 @@ def test_whatever_breaks_everybody_comes_back_equal(seed: int) -> None:
                 case _:
                     leader = world.elect()
                     fill(world, leader, rng.randint(1, 5))
+        world.heal()  # reports the new connections to the restarted node, as the transport would
         leader = world.elect()
     comes_back(world)

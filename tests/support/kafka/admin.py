@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
 
@@ -14,12 +15,18 @@ nodes:
 """
 
 
+class Calls(list[Any]):
+    """The requests that a session has made. It also stands in for the session's dispatcher."""
+
+    cluster_version = CLUSTER_VERSION
+
+
 class FakeSession:
     """Answers each method with what a test has for it: a message, an error, or a list of them in turn."""
 
     def __init__(self, **answers: Any) -> None:
         self._answers = answers
-        self.calls: list[Any] = []
+        self.calls = Calls()
 
     async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
         self.calls.append(request)
