@@ -32,7 +32,8 @@ LEVELS = {
     "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings",
     13: "Access: CreateAccessKey DeleteAccessKey ListAccessKeys",
     14: "Admin: CreateVirtualHost DeleteVirtualHost ListVirtualHosts SetPolicy DeletePolicy ListPolicies; "
-    "Connections: ListConnections CloseConnection; Queue: MoveBack; Access: AlterScramCredentials",
+    "Connections: ListConnections CloseConnection; Queue: MoveBack; Access: AlterScramCredentials; "
+    "Mirrors: AppendMirrored ReportSource DescribeMirror FenceMirror PromoteTopic",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 
