@@ -137,6 +137,7 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
     families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in seen if name != "raftmq_node_boot_count"}
     elsewhere = {"raftmq_memory_calls_allowed_bytes", "raftmq_node_certificate_expires_seconds"}
     """Of nodes whose memory is limited, or that have a certificate."""
+    elsewhere |= {"raftmq_mirror_lag", "raftmq_mirror_report_age_seconds"}  # These need a mirrored topic.
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere
     own = {name for name in families if name.startswith("raftmq_")}
     assert own == known

@@ -23,6 +23,7 @@ def drawn_pairs() -> dict[int, set[str]]:
     return {seed: set(map(pair_state, pairs_of(plan.features))) for seed, plan in plans.items() if plan is not None}
 
 
+@pytest.mark.timeout(1_200)  # It simulates dozens of runs, beside tests that start real nodes.
 def test_every_pair_acts_in_a_run_or_is_rejected() -> None:
     """A run reports a pair only if it saw the effects of both features, or the error that rejects them."""
     missing, seeds = set(PAIR_STATES), drawn_pairs()

@@ -35,7 +35,9 @@ def entries(cluster: FrontEndCluster, topic: str) -> int:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
-def test_a_worker_stays_within_its_budget_of_steps_and_entries(cluster: FrontEndCluster) -> None:
+def test_a_worker_stays_within_its_budget_of_steps_and_entries(cluster: FrontEndCluster, monkeypatch) -> None:
+    monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)  # other tests' import turns tracing on
+
     async def fill() -> None:
         async with cluster.grpc() as client:
             await client.admin.create_topic("work", partitions=1, replication_factor=3)

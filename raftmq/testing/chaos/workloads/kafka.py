@@ -101,7 +101,8 @@ class _ProducerLoop:
         if error is not None:
             recorder.settle("send", op, "info", error=error.name(), message=error.str())
         else:
-            recorder.settle("send", op, "ok", offset=max(message.offset() or 0, -1))
+            offset = message.offset()  # librdkafka has none if a later batch's acknowledgement implied this one
+            recorder.settle("send", op, "ok", offset=-1 if offset is None else max(offset, -1))
 
 
 @dataclass

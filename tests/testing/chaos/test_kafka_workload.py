@@ -1,0 +1,16 @@
+"""What the Kafka workload records of librdkafka's delivery reports."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftmq.testing.chaos.workloads.kafka import _ProducerLoop
+
+
+@pytest.mark.parametrize(("reported", "recorded"), [(None, -1), (0, 0), (7, 7)])
+def test_an_acknowledgement_without_an_offset_is_not_recorded_at_offset_0(reported, recorded):
+    settled = []
+    recorder = SimpleNamespace(settle=lambda *_, offset: settled.append(offset))
+    producer = SimpleNamespace(load=SimpleNamespace(recorder=recorder))
+    _ProducerLoop._delivered(producer, 1, None, SimpleNamespace(offset=lambda: reported))
+    assert settled == [recorded]
