@@ -179,7 +179,7 @@ def lettered(seed: int, *, remove: bool) -> Plan:
 
 
 def test_what_is_parked_reaches_the_topic_of_dead_letters() -> None:
-    results = [run_plan(lettered(seed, remove=seed == 3)) for seed in (2, 3)]
+    results = [run_plan(lettered(seed, remove=seed == 3)) for seed in (3, 4)]
     expect_clean(
         results,
         "dead letters copied",
