@@ -132,8 +132,9 @@ class Idle:
     async def describe(self, **_named: Any) -> Any:
         return SimpleNamespace(version=SimpleNamespace(version=1, behind=()))
 
-    async def raise_version(self, version: int, **_named: Any) -> None:
+    async def raise_version(self, version: int, **_named: Any) -> Any:
         self._done.append("raise")
+        return (await self.describe()).version
 
     async def drain_node(self, node: NodeId) -> Any:
         return SimpleNamespace(operation_id=1)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raftmq.common.ids import NodeId
+from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import RollingRestart, Upgrade
 from raftmq.testing.chaos.faults.processes import RollingRestartFault, handed_over
 from raftmq.testing.chaos.faults.upgrade import UpgradeFault
@@ -136,3 +140,18 @@ async def test_an_upgrade_without_a_previous_release_says_that_it_only_restarts(
 async def test_an_upgrade_has_not_fired_if_the_cluster_version_did_not_rise(tmp_path: Path) -> None:
     fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
     assert not fault.proof.fired
+
+
+async def test_an_upgrade_waits_until_the_controller_knows_the_last_nodes_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [ClusterTooOld("node 3 does not support this version")]
+
+    async def raise_version(_admin: Any, version: int, **_named: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return SimpleNamespace(version=version, behind=())
+
+    monkeypatch.setattr(fake_arena.Idle, "raise_version", raise_version)
+    fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
+    assert fault.proof.fired

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
 from raftmq.client.types import ClusterVersion
 from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import Upgrade
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.faults.processes import restart_gracefully
 
 CALL_TIMEOUT_MS = 30_000
+RETRY_PAUSE_S = 0.2
 
 
 class UpgradeFault(Fault[Upgrade]):
@@ -43,13 +47,24 @@ class UpgradeFault(Fault[Upgrade]):
             if rounds[-1]["new_pid"] is None:
                 self.proof.violation = f"node {node} exited after its restart with the {self.plan.to} release"
                 return  # an operator would not take down another node
-        if self.plan.raise_version:
-            await arena.admin.cluster.raise_version(CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
-        after = await self._cluster_version()
+        after = await (self._raise_version() if self.plan.raise_version else self._cluster_version())
         self.proof.evidence |= {"cluster_version": [before.version, after.version], "nodes_behind": list(after.behind)}
         self.proof.fired = all(round_["by_itself"] and round_["status"] == 0 for round_ in rounds)
         if self.plan.raise_version and after.version < CLUSTER_VERSION:
             self.proof.fired = False
+
+    async def _raise_version(self) -> ClusterVersion:
+        """Raise the cluster version, and return it as the controller reports it.
+
+        A restarted node can be ready before the controller has learned its new release, so ClusterTooOld is retried.
+        """
+        retrying = AsyncRetrying(
+            retry=retry_if_exception_type(ClusterTooOld),
+            wait=wait_fixed(RETRY_PAUSE_S),
+            stop=stop_after_delay(CALL_TIMEOUT_MS / 1000),
+            reraise=True,
+        )
+        return await retrying(self.arena.admin.cluster.raise_version, CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
 
     async def _cluster_version(self) -> ClusterVersion:
         version = (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
