@@ -330,9 +330,17 @@ class Connection(BaseConnection):
             except RaftmqError as error:
                 channel.close_with(to_amqp_error(error))
 
-    def _send(self, name: str, /, **values: Any) -> None:
+    def write(self, data: bytes) -> None:
+        """Send frames, unless this node has already sent ``connection.close`` or ``connection.close-ok``.
+
+        A later reply, such as ``channel.close-ok``, could tell the client that its acknowledgements are safe although
+        the connection was closed because they are not.
+        """
         if not self._is_closing:
-            self.write(methods.frame(METHOD, 0, methods.encode(name, **values)))
+            super().write(data)
+
+    def _send(self, name: str, /, **values: Any) -> None:
+        self.write(methods.frame(METHOD, 0, methods.encode(name, **values)))
 
     def write_message(self, frames: bytes, count: int = 1) -> None:
         self.write(frames)
@@ -385,7 +393,7 @@ class Connection(BaseConnection):
 
         Some clients report a broken connection if they see the end of the stream before they have handled the reply.
         """
-        self.write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
+        super().write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
         if not self._is_closing:
             self._is_closing = True
             self._after(CLOSE_S, self._close)
