@@ -25,7 +25,7 @@ from raftmq.testing.sim.pairs.features import (
 from raftmq.testing.sim.pairs.journal import Completion, Message, Write
 from raftmq.testing.sim.pairs.logs import Stored, TopicLogs, first_committed_offsets
 from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME
-from raftmq.testing.sim.pairs.producers import BATCH_RECORDS_MAX
+from raftmq.testing.sim.pairs.producers import BATCH_RECORDS_MAX, BURST_RECORDS
 
 FAST_CLOCK_FAULTS = ("clock_rate", "clock_jump", "wall_jump")
 
@@ -228,7 +228,9 @@ class Checks:
     def _is_dropped(self, record: Stored) -> bool:
         """Return whether ``overflow=drop_oldest`` may have removed a record, even for a batch that was later lost."""
         partition, offset = record.message.partition, record.message.offset
-        is_deep = self._live.ends[partition] + BATCH_RECORDS_MAX - offset > DEPTH_RECORDS
+        not_stored = len(self._journal.writes) - len(self._stored)
+        lost_batch = min(max(not_stored, BATCH_RECORDS_MAX), BURST_RECORDS)
+        is_deep = self._live.ends[partition] + lost_batch - offset > DEPTH_RECORDS
         return DROP_OLDEST in self._context.features and is_deep and self._is_trimmed(record)
 
     def _may_miss(self, group: str, record: Stored) -> bool:

@@ -13,13 +13,16 @@ from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.pairs.context import Context
-from raftmq.testing.sim.pairs.features import SCHEDULES
+from raftmq.testing.sim.pairs.features import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
 from raftmq.testing.sim.pairs.journal import Position, Request, Write
 from raftmq.testing.sim.pairs.plan import TOPIC
 from raftmq.testing.sim.workload import Task
 
 TRANSACTION_TIMEOUT_MS = 1_000
 BATCH_RECORDS_MAX = 4
+BURST_RECORDS = DEPTH_RECORDS + 1
+BURST_SHARE = 0.3
+"""The share of batches that are meant to overflow a partition, in runs that drop the oldest records."""
 RESULT_KEY = b"result"
 """The key of the records that consumers write in their transactions."""
 
@@ -47,8 +50,7 @@ class Writer:
             with self._context.tolerating_errors():
                 async with self.producer() as producer:
                     while not task.stopping():
-                        writes = [self._draw() for _ in range(task.rng.randint(1, BATCH_RECORDS_MAX))]
-                        await asyncio.wait([await self.send(producer, write) for write in writes])
+                        await asyncio.wait([await self.send(producer, write) for write in self._draw_batch()])
                         await self._pause()
             await self._pause()
 
@@ -137,6 +139,17 @@ class Writer:
         """Add a result record to a transaction that completes a message, to reveal later whether it committed."""
         write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
         await self.send(transaction, write)
+
+    def _draw_batch(self) -> list[Write]:
+        """Return a few random records, or sometimes a burst with one key that exceeds its partition's length limit.
+
+        Without bursts, consumers and retention keep the partitions so short that almost no run drops a record.
+        """
+        context, rng = self._context, self._task.rng
+        if DROP_OLDEST in context.features and rng.random() < BURST_SHARE:
+            key = b"key %d" % rng.randrange(context.plan.keys)
+            return [context.journal.write(context.now(), key) for _ in range(BURST_RECORDS)]
+        return [self._draw() for _ in range(rng.randint(1, BATCH_RECORDS_MAX))]
 
     def _draw(self, transaction: int | None = None) -> Write:
         context, rng = self._context, self._task.rng
