@@ -74,7 +74,7 @@ class Core:
         """The highest commit index that a leader has sent to this process, even if it is beyond the local log."""
         self.leader: ReplicaId | None = None
         self.led_until = LONG_AGO
-        """The last tick at which the term of the log's last entry is known to have had its leader."""
+        """The last tick at which the leader of the last log entry's term is known to have been leading."""
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
         """The term and the ``admission`` number of the last InstallSnapshot."""
         self.outbox = Ready()
@@ -82,7 +82,7 @@ class Core:
         """The entries for the next Ready."""
         self.has_output = False
         """Whether the next Ready has work, or reports a change of the hard state, role, leader or suspect flag."""
-        self._handed_out = restored.last_index  # the end of the log as the host knows it
+        self._handed_out = restored.last_index  # the last index that was passed to the caller to persist
         self._handed_state = restored.hard_state
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
@@ -242,22 +242,24 @@ class Core:
             self.draw_full_timer()
 
     def draw_full_timer(self) -> None:
-        """Restart the election timer at full length, as after a vote, since an election in progress needs two disk
-        writes.
+        """Restart the election timer with the full timeout, to give an election in progress time for its two disk
+        writes. This is used after a vote, for example.
         """
         self._start_timer(self.config.election_timeout)
 
     @property
     def election_timeout(self) -> int:
-        """The election timeout in effect. It is the configured timeout, raised to the adaptive timeout that the caller
-        reports for the leader or for a majority of the voters.
+        """The election timeout in effect, in ticks. It is the configured timeout, or the longer adaptive timeout that
+        the caller derives from the measured delays of the leader or of a majority of the voters.
 
         See ``RaftConfig``.
         """
         return self.stretched(self.config.election_timeout)
 
     def stretched(self, ticks: int) -> int:
-        """Scale `ticks` by the ratio of the adaptive election timeout to the configured one."""
+        """Lengthen the duration `ticks` by the factor by which measured delays have raised the election timeout above
+        its configured value.
+        """
         if self._adaptive_timeout is None:
             return ticks
         least, leader = self.config.election_timeout, self.leader
@@ -284,7 +286,9 @@ class Core:
 
     @property
     def election_deadline(self) -> Tick:
-        """When the election timer fires. It follows the current adaptive timeout, even if it was started earlier."""
+        """The tick at which the election timer fires. It moves if the adaptive election timeout changes while the timer
+        runs.
+        """
         return Tick(self._timer_start + self.stretched(self._timer_length))
 
     @property
@@ -323,7 +327,9 @@ class Core:
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
-        """Return when the leader was last heard from, by a Raft message or by the host process, and store that tick."""
+        """Return when the leader was last heard from, by a Raft message or by a heartbeat between nodes, and restart
+        the election timer from that time.
+        """
         if self.leader is None:
             return LONG_AGO
         self._leader_seen = max(self._leader_seen, self.host_contact(self.leader))
@@ -347,7 +353,9 @@ class Core:
     # -- outbox --------------------------------------------------------------------------------------------------
 
     def take_ready(self) -> Ready:
-        """Complete and return the output that has accumulated, and start the next Ready."""
+        """Return the state to persist and the messages to send that have accumulated (a ``Ready``), and start
+        collecting anew.
+        """
         ready, self.outbox = self.outbox, Ready()
         ready.entries, self.appended = tuple(self.appended), []
         ready.role, ready.leader, ready.suspect = self.role.role, self.leader, self.suspect
@@ -417,7 +425,7 @@ class RoleBehaviour:
         """Run the role's timers, such as the election timeout, if ``deadline`` has been reached."""
 
     def deadline(self) -> Tick | None:
-        """Return the next tick at which ``tick`` would act, or None if only another input can cause that."""
+        """Return the time at which this role's next timer expires, or None if it has no timer running."""
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:

@@ -51,7 +51,7 @@ class Follower(RoleBehaviour):
         self._reply(message, verified)
 
     def _take(self, entry: Entry) -> None:
-        """Append `entry` unless the log has it.
+        """Append the leader's `entry` unless the log already has it, first truncating any conflicting entries.
 
         Only a different term at its index is a conflict. A short, late or duplicated message says nothing about later
         entries, so it never truncates them.
@@ -139,7 +139,9 @@ class Follower(RoleBehaviour):
 
 
 def snapshot_reply(core: Core, index: LogIndex) -> None:
-    """Tell the leader that the snapshot it ordered is installed. A different leader learns this when it next probes."""
+    """Tell the current leader that this replica has installed a snapshot up to `index`. If the leader is unknown, the
+    next one finds out when it probes this replica's log.
+    """
     if core.leader is not None and core.leader != core.me:
         term, admission = core.snapshot_ordered_in
         reply = AppendReply(

@@ -52,7 +52,8 @@ def era(term: Term) -> int:
 
 
 def next_era(newest: Term, leader: ReplicaId) -> Term:
-    """Return the term in which `leader` becomes the sole voter in a forced recovery.
+    """Return the term in which `leader` becomes the sole voter in a forced recovery from quorum loss. It is the start
+    of that node's share of the next block of terms (era), far above any term that the lost replicas can reach.
 
     `newest` is the highest term of any surviving replica.
     """

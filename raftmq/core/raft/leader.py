@@ -189,8 +189,9 @@ class Leader(RoleBehaviour):
         return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
-        """Append the configuration `target` without the consent of the previous one's majority. See
-        ``forced_reconfiguration``."""
+        """Append the configuration `target` without the consent of a majority of the previous voters, to recover from a
+        permanent loss of quorum.
+        """
         self._append(EntryKind.MEMBERSHIP, None, 0, target)
 
     def membership_changed(self) -> None:
@@ -381,14 +382,18 @@ class Leader(RoleBehaviour):
         self._heartbeat_at = core.now
 
     def deadline(self) -> Tick | None:
-        """Return the earlier of the next pending work and the time at which the quorum would be lost."""
+        """Return when the leader's next timer expires: for a retry, a heartbeat or a leadership transfer, or to step
+        down if no quorum has responded.
+        """
         due = self._work_due()
         if self._has_other_voters and (due is None or self._quorum_until < due):
             return self._quorum_until
         return due
 
     def _work_due(self) -> Tick | None:
-        """Return the earliest deadline of a retry, a transfer, and the next heartbeat or repeated read round."""
+        """Return the earliest time at which the leader must resend a message, abandon a leadership transfer or send
+        heartbeats, or None.
+        """
         core, due = self.core, self.replication.retry_at()
         if self.transfer_target is not None:
             due = earlier(due, self._transfer_until)

@@ -104,8 +104,8 @@ class LogTerms:
         self._firsts, self._terms = [], []
 
     def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
-        """Return the largest index up to `index`, with its term, where a log with `term` at `index` may still agree
-        with this one.
+        """Return the index and term to which replication should back up after a log mismatch. It is the last entry up
+        to `index` that may still match another log, which has `term` at `index`.
 
         Terms never decrease along a log, so the other log has no term above `term` at or below `index`. Wherever this
         log has a higher term in that range, the two differ, so whole runs can be skipped (Raft, end of section 5.3).
@@ -172,7 +172,7 @@ class Durability:
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
-        """Record that a disk write (a Ready) was issued in `term`, with `last` as the last index of the log."""
+        """Record that a disk write has started in `term`, which will make the log durable up to index `last`."""
         newest = self._in_flight[-1] if self._in_flight else None
         if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
             newest.count += 1

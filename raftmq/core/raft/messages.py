@@ -91,7 +91,9 @@ class AppendReply(Message):
 
 @frozen
 class Heartbeat(Message):
-    """A leader's heartbeat. ``round`` numbers the read-index rounds of this term, and is 0 for liveness only."""
+    """A leader's heartbeat. If it also confirms the leadership for linearizable reads (ReadIndex), ``round`` is the
+    sequence number of that confirmation in this term. Otherwise it is 0.
+    """
 
     commit_index: LogIndex
     round: int = 0
@@ -141,14 +143,17 @@ class AppendOrder:
 
 @frozen
 class ReadGrant:
-    """A read may be served once ``index`` is applied (dissertation, section 6.4)."""
+    """The leader's confirmation of a linearizable read (ReadIndex), which may be served once ``index`` is applied
+    (dissertation, section 6.4).
+    """
 
     request_id: int
     index: LogIndex
 
 
 class Ready:
-    """The state to persist and messages to send since the last Ready, in the order in which to handle them.
+    """One batch of output of the Raft core: the state to persist and the messages to send. The fields are in the order
+    in which the caller must handle them.
 
     The core fills a Ready as it works, and never changes it after handing it out. Most fields are rarely set, so they
     have defaults. See ``RaftNode`` for the contract.

@@ -265,7 +265,7 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().propose(kind, payload, size)
 
     def expect_room(self, size: int) -> None:
-        """Raise the error that ``propose`` would raise for an entry of `size` bytes."""
+        """Check that an entry of `size` bytes could be proposed now. Raises NotLeader or TooMuchUncommitted if not."""
         self._leader().expect_room(size)
 
     def change_membership(self, target: Membership) -> LogIndex:
@@ -351,7 +351,8 @@ class RaftNode(ForcedReconfiguration):
         return self._core.wants_snapshot(meta)
 
     def begin_install(self, meta: SnapshotMeta) -> bool:
-        """Return whether a snapshot that was ordered earlier is still needed. The call may produce a new Ready.
+        """Prepare to install a fetched snapshot by becoming a follower, or return False if it is no longer needed. The
+        call may produce output for ``ready``.
 
         Call this just before the snapshot replaces the log. The log may have caught up meanwhile, and the snapshot
         would then discard entries that this replica has acknowledged. The snapshot may also have a term that this
@@ -390,11 +391,15 @@ class RaftNode(ForcedReconfiguration):
 
     # -- outputs -----------------------------------------------------------------------------------------------
     def has_ready(self) -> bool:
-        """Return whether ``ready`` has output for the caller to handle. A new commit index alone does not count."""
+        """Return whether there is state to persist, a message to send or other output to collect with ``ready``. A new
+        commit index alone does not count.
+        """
         return self._core.has_output
 
     def has_work(self, commit_seen: LogIndex) -> bool:
-        """Return whether there is a Ready, an append to send, or a commit index other than `commit_seen`."""
+        """Return whether the caller has anything to do: output to collect with ``ready``, an AppendEntries to send, or
+        a commit index other than `commit_seen`.
+        """
         core = self._core
         return core.has_output or core.commit_index != commit_seen or (core.role.has_appends and self.has_appends())
 
@@ -404,7 +409,7 @@ class RaftNode(ForcedReconfiguration):
         return role.has_appends and isinstance(role, Leader) and bool(role.replication.targets())
 
     def ready(self) -> Ready:
-        """Return all pending work as a Ready."""
+        """Return and clear the pending output: the state to persist, the messages to send and the results of reads."""
         role = self._core.role
         if isinstance(role, Leader) and role.read_round_due:
             role.begin_read_round()
@@ -419,7 +424,8 @@ class RaftNode(ForcedReconfiguration):
         return role.replication.targets()
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
-        """Return the next append for `target`, which stays the same until ``sent`` is called for it.
+        """Return which log entries to send to the follower `target` next, or None if nothing is to be sent. The result
+        stays the same until ``sent`` is called for it.
 
         With `bare`, the append carries no entries. If `target` needs a snapshot instead, there is a new Ready.
         """
@@ -490,7 +496,9 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def terms_refused(self) -> int:
-        """The number of messages dropped as forged since the start, for a term that no correct cluster can reach."""
+        """The number of messages that were dropped since the start because their term was implausibly high, and so must
+        have been forged.
+        """
         return self._core.terms_refused
 
     # Cheap read-only views, which the host reads in every pass.
@@ -531,8 +539,8 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def led_until(self) -> Tick:
-        """The last tick at which the previous leader is known to have been in office. A new leader uses it to continue
-        the elapsed-time clock that is stored in log entries.
+        """The latest local time at which the previous leader is known to have still been leading. A new leader uses it
+        to work out how much time has passed since the last log entry, so that timers keep their progress.
         """
         return self._core.led_until
 
@@ -557,7 +565,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.memberships.at(index)
 
     def match_index(self, member: ReplicaId) -> LogIndex:
-        """Return the highest index that `member` holds durably, which for the leader is its persisted index.
+        """Return the highest log index that is known to be on the disk of `member`, which may be the leader itself.
 
         Only a leader may call this.
         """

@@ -43,7 +43,8 @@ class ProgressState(Enum):
 
 @dataclass(slots=True)
 class RetryTimes:
-    """The election timeout and the heartbeat interval, scaled by the adaptive election timeout (``Core.stretched``).
+    """The intervals after which the leader resends unanswered messages: the election timeout and the heartbeat
+    interval, both lengthened when nodes are slow (``Core.stretched``).
 
     All members share one instance, which the tracker updates before it checks their timers.
     """
@@ -119,7 +120,7 @@ class Progress:
 
     @property
     def is_pipelining(self) -> bool:
-        """Whether new entries may be sent at once."""
+        """Whether the leader may send new entries to this member without waiting for replies to earlier ones."""
         return (
             self.state is ProgressState.REPLICATE
             and not self._is_loss_check_due
@@ -150,7 +151,9 @@ class Progress:
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
-        """Return the tick at which ``retry`` is due, or None if nothing awaits a response."""
+        """Return when the leader must next resend a message or send a new commit index to this member, or None if
+        nothing is pending.
+        """
         if self.state is not ProgressState.REPLICATE:
             return self._repeat_at()
         due = None
@@ -165,7 +168,7 @@ class Progress:
         return due
 
     def _repeat_at(self) -> Tick | None:
-        """Return when to resend the unanswered message in the PROBE or SNAPSHOT state."""
+        """Return when to resend an unanswered log probe or InstallSnapshot to this member, or None if there is none."""
         if self._waiting_since is None:
             return self._ordered_at if self.state is ProgressState.SNAPSHOT else None
         wait = self.times.election_timeout
@@ -387,7 +390,8 @@ class ProgressTracker:
         return targets
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
-        """Return the next append for `member`, or tell it to fetch a snapshot if the entries it needs are trimmed.
+        """Return which log entries to send to `member` next, or None. If the log no longer has the entries that it
+        needs, send it an InstallSnapshot instead.
 
         With `bare`, act as if there were no further entries to send.
         """
@@ -428,7 +432,8 @@ class ProgressTracker:
         )
 
     def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
-        """Build each member's AppendEntries for a ``common_append``, and record them as sent."""
+        """Build an AppendEntries message with the same `entries` for every follower, and record the messages as
+        sent."""
         core, last, commit = self._core, order.last, order.commit_index
         assert (entries[0].index, entries[-1].index, entries[-1].term) == (order.first, last, core.log.last_term)
         messages = []
@@ -509,7 +514,7 @@ class ProgressTracker:
         return any(progress.snapshot_due for progress in self._progress.values())
 
     def retry(self) -> bool:
-        """Give up waiting for answers that are overdue. Returns whether there is something to append."""
+        """Stop waiting for overdue replies from followers, and return whether there may be an AppendEntries to send."""
         self._adapt_times()
         core, found = self._core, False
         for member, progress in self.items():

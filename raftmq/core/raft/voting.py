@@ -47,12 +47,12 @@ def _answer_pre_vote(core: Core, request: RequestVote) -> None:
         and not knows_live_leader(core)
         and core.log.is_up_to_date(request.last_index, request.last_term)
     )
-    if granted and core.role.role is Role.PRE_CANDIDATE and _goes_first(request, core):
+    if granted and core.role.role is Role.PRE_CANDIDATE and _must_yield_to(request, core):
         core.roles.follow()
     _reply(core, request, request.term if granted else core.term, granted)
 
 
-def _goes_first(rival: RequestVote, core: Core) -> bool:
+def _must_yield_to(rival: RequestVote, core: Core) -> bool:
     """Return whether this replica must abandon its own pre-vote in favour of the candidate `rival`. The later term
     wins, then the more up-to-date log, then the lower replica id.
 

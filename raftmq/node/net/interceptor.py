@@ -60,7 +60,9 @@ Parse = Callable[[bytes], Any]
 
 @dataclass(frozen=True)
 class CallLimits:
-    """The limits of a listener. gRPC's own limits are set higher, because its errors carry no trailers."""
+    """The limits on request size, concurrent calls and arrival time of a gRPC listener. gRPC's built-in limits are set
+    higher, because its errors lack the trailers with raftmq's error details.
+    """
 
     message_bytes: int
     """Maximum uncompressed size of a request or a stream message."""
@@ -125,8 +127,9 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return known[1]
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
-        """Wrap `handler` so that it receives a stream of raw bytes. Otherwise gRPC would wait indefinitely for a unary
-        request, and end a call whose request cannot be parsed with a bare INTERNAL."""
+        """Wrap a gRPC handler so that raftmq reads and parses its requests, instead of gRPC. gRPC would wait
+        indefinitely for a unary request, and answer one that cannot be parsed with INTERNAL and no details.
+        """
         kind = next(kind for kind in _KINDS if getattr(handler, kind) is not None)
         behaviour = cast(Behaviour, getattr(handler, kind))
         if inspect.isasyncgenfunction(behaviour):

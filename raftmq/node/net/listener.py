@@ -71,6 +71,8 @@ class ClientPort(Generic[ServedT]):
             await server.renew()
 
     def shut(self) -> None:
-        """Close the port that relays to both servers, if there is one. The caller closes the servers afterwards."""
+        """Close the front port that routes connections to the TLS or the plain-text server, if there is one. The caller
+        closes those servers afterwards.
+        """
         if self._shared is not None:
             self._shared.close()

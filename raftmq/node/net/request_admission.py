@@ -89,7 +89,9 @@ async def read(context: Context) -> bytes | None:
 
 
 class _Turn:
-    """A request's slot among those being received at once. It is held until the request arrives or releases it."""
+    """A permit to receive one request, which limits how many are read from the network at once. It is held until the
+    request has arrived or the permit is released.
+    """
 
     def __init__(self, turns: asyncio.Semaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
         self.rejection: MemoryPressure | None = None

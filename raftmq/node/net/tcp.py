@@ -78,7 +78,9 @@ class PortListener:
 
 
 async def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """Bind and listen as ``PortListener.start`` does, but accept no connections."""
+    """Return non-blocking sockets that listen on ``host:port``. Connections wait in the backlog until a server takes
+    over the sockets.
+    """
     server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **_where(host, port))
     try:
         with ExitStack() as on_failure:

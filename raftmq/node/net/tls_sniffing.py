@@ -40,7 +40,7 @@ def port_of(peer: str) -> int:
 
 
 def peer_host(host: str) -> str:
-    """Return gRPC's name for a peer at this address, without the port."""
+    """Format the IP address `host` as gRPC does in peer names, such as ``ipv4:10.0.0.1``, without a port."""
     host = host.removeprefix(_MAPPED)
     return f"ipv6:%5B{host}%5D" if ":" in host else f"ipv4:{host}"
 
@@ -52,8 +52,9 @@ def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
 
 
 class PlainTextClients:
-    """Tracks the hosts that are connected without TLS, and the latest `CLIENTS_MAX` hosts that were connected without
-    TLS within the last `CLIENTS_KEPT_S` seconds."""
+    """Tracks which client hosts use plain text, for a migration to TLS. It keeps those that are connected now, and up
+    to `CLIENTS_MAX` that disconnected within the last `CLIENTS_KEPT_S` seconds.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         """Start with no known clients. `clock` returns the time in seconds."""

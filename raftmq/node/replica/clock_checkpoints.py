@@ -30,7 +30,8 @@ UNRECORDED_MIN_MS = 1_000
 
 
 def tick_draft(stamp: tuple[int, int]) -> Proposal:
-    """Return a proposal for an entry that only advances the log's clock."""
+    """Return a proposal for a log entry that only records the current time, so that the state machine's timers
+    advance."""
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 

@@ -104,8 +104,9 @@ class DriverStats:
 
 
 class FatalErrors:
-    """A context manager that passes exceptions to `fail` and suppresses them. Code that runs for every round uses
-    ``try`` instead, which costs nothing."""
+    """A context manager that treats any exception as fatal: it passes the exception to `fail`, which stops the node,
+    and suppresses it. Hot paths use ``try`` instead, which costs nothing.
+    """
 
     __slots__ = ("_fail",)
 
@@ -233,7 +234,7 @@ class Driver:
             self.fail(error)
 
     def rearm(self) -> None:
-        """Set the timer to the next deadline of the replicas."""
+        """Reschedule the event loop timer for the earliest deadline of any replica on this node."""
         if self._stopped or self._replicas is None:
             return
         deadline = self._replicas.next_deadline()
@@ -329,11 +330,11 @@ class Driver:
             stats.sync.add(took)
             stats.recent_syncs.append((ended, took))
             if took >= SLOW_SYNC_S or self._is_slow:
-                self._tell_pace(stats.slow_sync_s(ended))
+                self._log_disk_state(stats.slow_sync_s(ended))
             self._unsettled = True
         stats.busy_since = None
 
-    def _tell_pace(self, slow_sync_s: float) -> None:
+    def _log_disk_state(self, slow_sync_s: float) -> None:
         if bool(slow_sync_s) is self._is_slow:
             return
         self._is_slow = bool(slow_sync_s)
@@ -406,5 +407,5 @@ class Driver:
 
 
 def _size(made: Round) -> int:
-    """Return the size of the round's entries in bytes. Its other writes are small."""
+    """Return the size of the log entries in a write batch (round), in bytes. Its other writes are small."""
     return sum(entry.size for op in made.ops if isinstance(op, PutEntries) for entry in op.entries)

@@ -133,8 +133,9 @@ class HiddenOffsets:
             self._merge()
 
     def _merge(self) -> None:
-        """Merge ranges of hidden offsets below the first open transaction. Records from there on may still be
-        aborted."""
+        """Save memory by merging neighbouring ranges of hidden offsets, at a small loss of precision. Ranges from the
+        first open transaction on stay separate, because records there may still be aborted.
+        """
         first, *others = self._runs
         decided = min((batches[0].first for batches in self._open.values()), default=self._runs[-1].end)
         kept = [first]

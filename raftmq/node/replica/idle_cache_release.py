@@ -1,4 +1,6 @@
-"""Releases cached memory when a node becomes idle. Otherwise the node would keep all of the following::
+"""Releases cached memory when a node becomes idle.
+
+Otherwise the node would keep all of the following::
 
     RocksDB's memtables, up to 64 MB per column family     ──flushed to files
     RocksDB's block caches, up to 32 MB per column family  ──can be read again

@@ -125,7 +125,9 @@ class LocalPartitions(PartitionReader):
         return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
 
     def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
-        """Propose like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
+        """Propose a state machine command without waiting for it to commit. ``done`` receives the result or
+        LeadershipLost. Raises NotLeader or Overloaded.
+        """
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
@@ -172,14 +174,14 @@ class LocalPartitions(PartitionReader):
             else:
                 self._propose(group_id, leader, append, self._clock.tick())
         except BaseException:
-            if not is_proposed:  # else ``append.done`` releases it, also where the caller was cancelled just then
+            if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
                 self.held_bytes -= size
             self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
             raise
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        """Append like ``append``, but report the result to a callback.
+        """Start appending records as the leader, without waiting. ``done`` receives the acknowledgement or the error.
 
         Return False, without any effect, if the append might first have to wait.
         """
@@ -283,8 +285,9 @@ class LocalPartitions(PartitionReader):
 
     @contextmanager
     def enlisting(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
-        """Hold the partition's registration in a transaction while the coordinator is notified and the first batch is
-        appended. Raises NotLeader or NoLeader."""
+        """A context manager that tracks the partition's registration with a transaction coordinator, from the request
+        to the coordinator until the first batch is appended. Raises NotLeader or NoLeader.
+        """
         enlistments = self._leader(group_id).enlistments
         enlistment = enlistments.begin(producer_id)
         try:

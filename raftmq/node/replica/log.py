@@ -73,8 +73,8 @@ class Proposal:
     payload: bytes = b""
     payload_crc: int | None = None
     stamp: tuple[int, int] | None = None
-    """The log tick and wall stamp, if the proposer had to know them. With None, those of the previous entry are
-    used."""
+    """The monotonic and wall-clock timestamps, if the proposer had to know them. With None, those of the previous entry
+    are used."""
 
     @property
     def size(self) -> int:
@@ -88,10 +88,10 @@ class LogEnd:
     offset: Offset
     """The offset of the next record."""
     chain: bytes
-    """The chain hash over all entries so far."""
+    """The running checksum of all entries so far."""
     _log_tick: int
     _wall_ms: int
-    """The stamps of the last entry."""
+    """The timestamps of the last entry."""
 
     def __init__(self, anchor: Anchor, last: LogEntry | None) -> None:
         self._anchor = anchor
@@ -100,7 +100,7 @@ class LogEnd:
         self._earlier_jumps = 0
         self._now = Tick(0)
         self._stamp_seen: Tick | None = None
-        """When this process first had the log's newest log tick. The leader had stamped it by then."""
+        """When this process first saw the log's newest monotonic timestamp. The leader assigned it no later."""
         self._term_tick = 0
         """The log tick at which the last term that this replica led began."""
         self.checkpoints_from: int | None = None
@@ -163,8 +163,10 @@ class LogEnd:
 
     def _seal_own(self, entry: Entry) -> LogEntry:
         """Convert an entry that this node created to its stored form, with an offset, timestamps and a running
-        checksum. This must work without a leader's clock: a replica that won an election and learned of a newer term in
-        the same pass never started one, yet left its term's first entry, which has no timestamps.
+        checksum.
+
+        This must work without a leader's clock. A replica that won an election and learned of a newer term in the same
+        pass never started one, yet left its term's first entry, which has no timestamps.
         """
         draft = _draft(entry)
         # Do not use the clock's newest timestamp. Entries with earlier timestamps may still follow, and timestamps must
@@ -188,7 +190,8 @@ class LogEnd:
         )
 
     def trimmed(self, anchor: Anchor) -> None:
-        """Record that the log now begins after `anchor`."""
+        """Record that old entries were deleted. `anchor` describes the position just before the log's new first
+        entry."""
         self._anchor = anchor
 
     def truncate(self, last: LogEntry | None) -> None:
@@ -450,9 +453,12 @@ class Extents:
         del self._extents[:gone]
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
-        """Return how many of the `gone` oldest ranges of log entries (extents) may be removed from disk. `needed_from`
-        is the first entry that some replica lacks, and up to `held_bytes_max` bytes are kept so that it can catch
-        up."""
+        """Return how many of the oldest ranges of log entries (extents) may be deleted from disk, out of the `gone`
+        that are no longer needed here.
+
+        `needed_from` is the first entry that some replica lacks, and up to `held_bytes_max` bytes are kept so that it
+        can catch up.
+        """
         held = 0
         while gone > 0 and self._extents[gone - 1].last_index >= needed_from:
             held += self._extents[gone - 1].size
@@ -462,8 +468,8 @@ class Extents:
         return gone
 
     def _join(self) -> None:
-        """Reduce the number of log summaries (extents) by merging adjacent ones that together are small compared with
-        the whole log and with the part that follows them.
+        """Bound the number of log summaries (extents) by merging small adjacent ones. Summaries of older entries may
+        grow larger than those of recent ones.
 
         Extents grow with their distance from the end of the log, so their number is roughly logarithmic in the log's
         length. If that is still too many, the extents near the end may be larger. Fewer than 2 * 32 extents are large
@@ -475,8 +481,9 @@ class Extents:
             larger += 1
 
     def _joined(self, larger: int) -> list[Extent]:
-        """Return the list of log summaries (extents) with small adjacent ones merged. Each increment of `larger`
-        doubles the allowed size relative to the rest of the log, which permits more merges."""
+        """Return the log summaries (extents) with small adjacent ones merged. A higher `larger` merges more: each
+        increment doubles the allowed size relative to the entries that follow.
+        """
         extents = self._extents
         newest, behind = extents[-1].last_wall_ms, self.size
         size_max, span_max = self.size // _OF_ALL, (newest - extents[0].first_wall_ms) // _OF_ALL
@@ -504,7 +511,7 @@ _size_of, _record_bytes_of = attrgetter("size"), attrgetter("record_bytes")
 
 
 def _merged(run: Sequence[Extent]) -> Extent:
-    """Return one extent that covers the consecutive extents of `run`."""
+    """Combine the summaries (extents) of consecutive ranges of log entries into one."""
     first, last = run[0], run[-1]
     size, record_bytes = sum(map(_size_of, run)), sum(map(_record_bytes_of, run))
     return Extent(

@@ -191,7 +191,7 @@ class LogMaintenance:
     def apply_to(
         self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
     ) -> None:
-        """Apply settings like ``apply_settings``, but to one partition only."""
+        """Set the retention, deduplication window and compaction settings of one partition. None removes a setting."""
         self._changed.add(group_id)
         _put(self._retention, group_id, retention)
         _put(self._windows, group_id, window)
@@ -257,7 +257,9 @@ class LogMaintenance:
     # -- derived state -----------------------------------------------------------------------------------------------
 
     def flush(self, now: Tick) -> list[WriteOp]:
-        """Return the writes of derived state if a flush is due. They need no sync, because lost state is replayed."""
+        """Return the writes that save the replicas' state machine state, if the periodic flush is due. They need no
+        sync, because lost state is rebuilt from the log.
+        """
         if now < self._next_flush:
             return []
         self._next_flush = turn_after(now, self._flush_interval)
@@ -281,8 +283,10 @@ class LogMaintenance:
         return proposed
 
     def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
-        """Propose the partition's deduplication window if necessary. Only the leader changes it, so once it is right it
-        stays right until the settings or the leader change."""
+        """Propose the partition's configured deduplication window if it uses another, and return whether it was
+        proposed. Only the leader changes the window, so it needs no further check until the settings or the leader
+        change.
+        """
         group, window = self._hosted.get(group_id), self._windows[group_id]
         leadership = None if group is None else group.leadership
         if leadership is None or leadership.remembers(window):
@@ -331,9 +335,12 @@ class LogMaintenance:
         return left_ms if left_ms > 0 else None  # otherwise a queue group keeps these records
 
     def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
-        """Propose an entry that advances an idle log's clock if one is due (``clock_checkpoints``), and return whether
-        it was proposed. Coordinators have no command for this, so they use a log truncation command that removes
-        nothing."""
+        """If one is due, propose an entry that only records the current time in an idle log, so that timers keep their
+        progress across restarts. Return whether it was proposed.
+
+        Coordinators have no command for this, so they use a log truncation command that removes nothing. See
+        ``clock_checkpoints``.
+        """
         if not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
@@ -405,7 +412,7 @@ class LogMaintenance:
         try:
             replica.propose_command(trim_draft(replica.machine, command, stamp), done)
         except RaftError:
-            return False  # leadership is being handed over, or the quorum is slow: the next round will do
+            return False  # leadership is being transferred, or the quorum is slow: retry at the next check
         self._trimming.add(replica.id)
         return True
 
@@ -457,9 +464,11 @@ class LogMaintenance:
         return TrimCommand(start, index) if start > log_start else None
 
     def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
-        """Return the first entry that the leader must keep in a log that holds no records, and the bytes freed by
-        removing the entries before it. `replica` must be the leader. Up to `held_bytes_max` bytes are kept for replicas
-        that are behind.
+        """Return the first log index that an internal Raft group's leader must keep, and the bytes freed by deleting
+        the entries before it.
+
+        The log must hold no records, and `replica` must be the leader. Up to `held_bytes_max` bytes are kept for
+        replicas that are behind.
         """
         return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 

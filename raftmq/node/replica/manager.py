@@ -131,7 +131,9 @@ class ReplicaManager:
         *,
         rearm: Callable[[], None],
     ) -> None:
-        """`wake` requests a round. `rearm` is called when ``next_deadline`` may have become earlier between rounds."""
+        """Create the manager. It calls `wake` when it has work, so that the caller runs ``round``. It calls `rearm`
+        when ``next_deadline`` may have become earlier between those runs.
+        """
         self.me = me
         self.barriers = Barriers()
         self.heartbeats = NodeHeartbeats(
@@ -311,12 +313,15 @@ class ReplicaManager:
         self._wake()
 
     def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
-        """Add a node-wide value to the next disk write, and call ``durable`` once it is durable."""
+        """Add a key and value that belong to the node, not to a replica, to the next disk write. ``durable`` is called
+        once the write is synced.
+        """
         self.write([row], durable, must_sync=True)
 
     def round(self) -> tuple[Round | None, list[ReadOrder]]:
-        """Advance the groups that have work. Frames are sent at once; the caller executes the returned writes and
-        reads."""
+        """Run one processing pass over the Raft groups that have work, and send their messages. Return the disk writes
+        and reads for the caller to execute.
+        """
         now = self._clock.tick()
         outbox = self._outbox
         self._outbox = RoundOutput(outbox.round.number + 1, self._links)
@@ -341,8 +346,9 @@ class ReplicaManager:
         return (None if outbox.round.is_empty else outbox.round), outbox.reads
 
     def persisted(self, done: Round) -> None:
-        """Report that the writes of round `done` and of all earlier rounds are durable, or written if they need no
-        sync."""
+        """Report that the write batch `done` and all earlier ones are on disk, and synced if they had to be. This sends
+        the Raft replies that waited for them.
+        """
         generations: dict[GroupId, Generation] = {}
         for mark in done.marks:
             generations[mark.group] = mark.generation
@@ -371,7 +377,7 @@ class ReplicaManager:
             self._transport.send(node, Channel.RAFT, Frame(messages=tuple(responses[node])))
 
     def read_done(self, result: ReadResult) -> None:
-        """Deliver the result of a read that ``round`` requested."""
+        """Pass log entries that were read from disk to the replica that requested them."""
         if (group := self._hosted.get(result.order.group)) and group.generation == result.order.generation:
             group.read_done(result.order, result.entries)
             self._touch(result.order.group)
@@ -475,7 +481,8 @@ class ReplicaManager:
                 self._progress(group)
 
     def _progress(self, replica: Replica) -> None:
-        """Act on an input to a replica, and schedule a round only if there is something to write or send.
+        """Follow up on an event at a replica, such as a message or a completed write. The replica is scheduled for
+        processing only if it has something to write or send.
 
         A leader applies what the input has committed and acknowledges its producers at once. While elections wait for a
         slot, every input causes a round, because it may have ended another election.
@@ -491,8 +498,9 @@ class ReplicaManager:
             self._touch(replica.id)
 
     def _applied(self, replica: Replica) -> None:
-        """Follow up on entries that a leader applied outside a processing round: report the progress, and update the
-        entry cache and the timers or schedule the next append."""
+        """Follow up after a leader has applied entries: report the progress, and then either schedule the next append
+        or update the entry cache and the timers.
+        """
         self.progressed(replica)
         if replica.leadership is not None and replica.leadership.accumulator.deadline is not None:
             self._touch(replica.id)  # the next shared entry has waited for this commit

@@ -20,7 +20,7 @@ SILENT_AFTER_MS = 2_000
 
 
 def missing(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list[NodeId]:
-    """Return the nodes that are down if they prevent an election, or an empty list if a majority is up."""
+    """Return the voters' nodes that are down if the rest are too few for a majority, and otherwise an empty list."""
     nodes = sorted(set(voters))
     down = [node for node in nodes if is_down(node)]
     return down if 2 * (len(nodes) - len(down)) <= len(nodes) and down else []
@@ -53,7 +53,7 @@ class Configuration:
     """Whether the configuration and an entry of the leader's own term are committed, so that another change may
     follow."""
     caught_up: tuple[ReplicaId, ...]
-    """The voters and learners that hold the log's recent end, and whose disks are not suspect."""
+    """The voters and learners that are caught up with the log and are not suspected of data loss."""
     match_index: dict[ReplicaId, LogIndex]
     last_index: LogIndex
 

@@ -163,7 +163,7 @@ class PartitionReader:
         min_offset: Offset,
         sight: Visibility = Visibility.COMMITTED,
     ) -> Fetched:
-        """Fetch like ``fetch``, but from the local follower, which returns what *it* knows to be committed.
+        """Fetch batches from `offset` on from the local follower replica, up to the high watermark that it knows.
 
         Raises NotLeader if the replica is not in sync, and NotReady if its high watermark does not reach `offset` and
         `min_offset` in time.
@@ -211,8 +211,8 @@ class PartitionReader:
         deadline: Tick,
         sight: Visibility,
     ) -> Fetched:
-        """Read until there is enough data, the next batch does not fit, or `deadline` has passed. ``hold`` raises if
-        this replica must not serve the read.
+        """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed.
+        ``hold`` returns the replica, and raises if it must not serve the read.
 
         Filtered batches do not count. The reader gets what follows them, or nothing if nothing does.
         """
@@ -391,7 +391,7 @@ def _end(replica: Replica, sight: Visibility) -> Offset:
 
 @frozen
 class _Part:
-    """The batches of one read, and the transaction state from just before it."""
+    """The batches of one log read, with the aborted transactions known before the read, for filtering them."""
 
     batches: list[BatchRow]
     next_offset: Offset

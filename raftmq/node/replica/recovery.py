@@ -50,8 +50,8 @@ class ReplicaOpener:
         return self._assemble(row, machine, log)
 
     def open_or_replace(self, row: ReplicaRow) -> Replica:
-        """Open a replica like ``open``, but return a rebuilt one or a halted placeholder if the stored one is
-        damaged.
+        """Open a replica from disk. If it is damaged, return an empty replacement that will catch up from the leader,
+        or a halted placeholder if it may not be rebuilt.
         """
         try:
             return self.open(row)
@@ -189,7 +189,7 @@ class ReplicaTombstones:
         return sorted(self._terms)
 
     def left(self, group: GroupId, term: Term) -> None:
-        """Record a tombstone for a replica that is removed in this round."""
+        """Remember the last term of a replica that is being removed from this disk."""
         self._terms[group] = max(term, self._terms.get(group, Term(0)))
         self._put()
 
@@ -247,8 +247,9 @@ class ReplicaRebuilder:
             self._owner.touch(replica.id)
 
     def look(self, replica: Replica) -> ReplicaRow | None:
-        """Return the metadata of the replacement for a replica that halted because of damage, or None if it stays
-        halted."""
+        """Decide whether to rebuild a replica that halted because its data is damaged. Return the metadata of its empty
+        replacement, or None if it stays halted.
+        """
         replica.damage_noted()
         return self.start_over(replica.row, replica.halted or "")
 
@@ -322,7 +323,7 @@ class RecoveryParticipant:
     def _do(self, group_id: GroupId, step: Callable[[Replica], None]) -> None:
         replica = self._owner.group(group_id)
         if replica is None:
-            return  # its topic was deleted: the metadata may have said so only now
+            return  # its topic was deleted: this node may have only just learned that
         if replica.is_out_of_service:
             raise PreconditionFailed(
                 f"the replica of group {group_id} on this node is halted or is installing a snapshot"

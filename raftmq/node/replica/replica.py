@@ -221,8 +221,10 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """The time on the log's clock when this leader's term began, if time that passed before the term may not be
-        recorded in the log. Otherwise it is None. See ``LogEnd.checkpoints_from``."""
+        """The time on the log's clock at which this leader's term began, if the log may be missing time that passed
+        before then, as after a restart. Otherwise it is None. It decides when an idle log gets an entry that records
+        the time.
+        """
         return self._end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:
@@ -268,7 +270,9 @@ class Replica:
     # -- the pump --------------------------------------------------------------------------------------------------
 
     def advance(self, now: Tick, outbox: RoundOutput) -> None:
-        """Turn all pending work into writes, messages and reads in `outbox`."""
+        """Process the replica's pending work: apply committed entries, and add its disk writes, Raft messages and disk
+        reads to `outbox`.
+        """
         if self.leadership is not None and self.leadership.accumulator.deadline is not None:
             self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
@@ -383,7 +387,9 @@ class Replica:
         self._owner.leadership_changed(self)
 
     def _fail_commands(self, why: str, but_of: Term | None = None) -> None:
-        """Fail all pending commands except those of the term `but_of`, whose leadership has only just begun."""
+        """Fail the uncommitted commands with LeadershipLost, except those proposed in the term `but_of`, which this
+        replica has just begun to lead.
+        """
         for index, (term, done) in list(self.commands.items()):
             if term != but_of:
                 del self.commands[index]
@@ -464,7 +470,7 @@ class Replica:
             self._owner.events.group_progressed(self)
 
     def _remove(self, last: LogEntry, outbox: RoundOutput) -> None:
-        """Remove the entries up to `last`.
+        """Delete the oldest log entries, up to and including `last`.
 
         The derived state goes into the same batch: without those entries it could not be replayed.
         """
@@ -498,8 +504,9 @@ class Replica:
         return ops
 
     def install(self, snapshot: IncomingSnapshot) -> None:
-        """Schedule the replacement of this replica's data with `snapshot`, if the snapshot is still needed. Everything
-        in the snapshot except the state machine's state is already written to disk."""
+        """Schedule the replacement of this replica's data with `snapshot`, if it is still needed. The snapshot's log
+        must already be on disk; only its state machine state remains to be written.
+        """
         self._snapshot = snapshot
 
     def _switch(self, outbox: RoundOutput) -> None:

@@ -44,7 +44,7 @@ class ReadBack:
 
     @property
     def readers(self) -> list[ReplicaId | None]:
-        """The readers that have a buffer."""
+        """The followers for which entries from disk are buffered. None stands for the local state machine."""
         return list(self._held)
 
     def order(self, reader: ReplicaId | None, first: LogIndex, last: LogIndex, outbox: RoundOutput) -> None:
@@ -62,8 +62,9 @@ class ReadBack:
             held.append(entries)
 
     def failed(self, order: ReadOrder) -> bool:
-        """Handle a failed read. Return whether its entries should exist, that is, whether no truncation came in
-        between."""
+        """Handle a failed disk read. Return True if it is a real failure, and False if the log was truncated after the
+        read was requested.
+        """
         self._ordered.discard(order.reader)
         return order.epoch == self._epoch
 
@@ -72,12 +73,15 @@ class ReadBack:
         return None if held is None else held.get(index)
 
     def range(self, reader: ReplicaId, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
-        """Return entries from the read buffer of `reader`. See ``EntryCache.range``."""
+        """Return the buffered entries from `first` to `last` for the follower `reader`, up to `max_bytes` but at least
+        one, or () if `first` is not buffered.
+        """
         held = self._held.get(reader)
         return () if held is None else held.range(first, last, max_bytes)
 
     def spent(self, reader: ReplicaId | None, done: LogIndex) -> None:
-        """Drop the buffer of `reader` if it holds nothing beyond `done`, which the reader already has."""
+        """Drop the entries buffered for `reader` if it has received all of them. It has the entries up to index
+        `done`."""
         held = self._held.get(reader)
         if held is not None and held.next_index <= done + 1:
             del self._held[reader]
@@ -108,7 +112,7 @@ class Replication:
         self._bulk_until: dict[ReplicaId, LogIndex] = {}
 
     def start_term(self) -> None:
-        """Reset the channel state, because this node has become leader."""
+        """Forget which followers were on the BULK (catch-up) channel, because this node has become leader."""
         self._bulk_until.clear()
 
     def end_term(self) -> None:
@@ -200,7 +204,8 @@ class Replication:
         return True
 
     def _from_disk(self, order: AppendOrder, max_bytes: int, outbox: RoundOutput) -> tuple[LogEntry, ...]:
-        """Return the entries for `order` if they have been read from disk. Otherwise request a read.
+        """Return the entries to send to a lagging follower if they have been read from disk. Otherwise request a read
+        and return ().
 
         Raises CorruptEntry if one has another term than the core expects. An index alone does not identify an entry.
         """

@@ -72,7 +72,9 @@ class MemoryBudget:
 
     @property
     def is_tight(self) -> bool:
-        """Whether memory other than that of calls in flight takes more than three quarters of the limit."""
+        """Whether the node is low on memory: the process uses over three quarters of its limit, not counting the calls
+        in flight.
+        """
         return self._is_tight
 
     def check(self, size: int) -> None:
@@ -113,7 +115,7 @@ class Share:
         self.size += size
 
     def end(self) -> None:
-        """Release the share. This is idempotent."""
+        """Return the request's reserved memory to the node's budget. This is idempotent."""
         self._budget.give(self.size)
         self.size = 0
 
@@ -301,7 +303,7 @@ class SpaceWatch:
             await self._task
 
     async def look(self) -> None:
-        """Measure, report a new level, and reclaim space if there is too little."""
+        """Measure the free disk space, report any change of its level, and reclaim space if it is low."""
         try:
             space = self.space = await asyncio.to_thread(self._look)
         except OSError as error:

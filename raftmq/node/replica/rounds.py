@@ -39,19 +39,22 @@ class LinkFlowControl:
         """The groups that are waiting for each link, in order of arrival."""
 
     def takes(self, group: GroupId, node: NodeId, channel: Channel) -> bool:
-        """Return whether the link to `node` has capacity for entries of the Raft group `group`, so that they may be
-        read and sent. If not, ``next`` returns the group once there is capacity."""
+        """Return whether the link to `node` has capacity for more log entries. If not, the Raft group `group` is put on
+        a waiting list, and ``next`` returns it once there is capacity.
+        """
         if self._has_room(node, channel, self._taken[node, channel]):
             return True
         self._waiting.setdefault((node, channel), {})[group] = None
         return False
 
     def fill(self, node: NodeId, channel: Channel, size: int) -> None:
-        """Record that `size` bytes will be sent in this round."""
+        """Count `size` bytes that are about to be sent to `node` against the capacity of its link."""
         self._taken[node, channel] += size
 
     def begin(self) -> None:
-        """Start a new round. The bytes of the previous round are now counted by the send queues."""
+        """Reset the byte counts at the start of a processing round. The bytes of the previous round are in the send
+        queues by now.
+        """
         self._taken.clear()
 
     def next(self) -> list[GroupId]:
@@ -90,7 +93,9 @@ class ReadOrder:
 
 @frozen
 class PersistMark:
-    """A log position to report to ``RaftNode.persisted`` when its round is durable."""
+    """The log position of one replica that a write batch makes durable. It is reported to ``RaftNode.persisted`` after
+    the sync.
+    """
 
     group: GroupId
     generation: Generation

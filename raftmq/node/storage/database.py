@@ -154,7 +154,7 @@ class Cursor:
             yield row
 
     def drop(self) -> None:
-        """Release the RocksDB iterator. The caller must hold the database's lock (the gate)."""
+        """Release the RocksDB iterator. The caller must hold the database's lock."""
         self._iterator = None
 
     def _step(self, iterator: RdictIter) -> Row | None:
@@ -336,8 +336,12 @@ class Database:
         return self._tables[Family.NODE].property_int_value("rocksdb.actual-delayed-write-rate") or 0
 
     def _unfinished(self, what: str, error: Exception) -> StorageError | StorageExhausted:
-        """Return the error for a failed flush or compaction. Both write new files and release the old ones last, so
-        running out of a resource changes nothing. The next write shows whether RocksDB still accepts writes."""
+        """Return the error for a failed flush or compaction, and mark the database as failed unless a resource such as
+        disk space ran out.
+
+        Both write new files and release the old ones last, so running out of a resource changes nothing. The next write
+        shows whether RocksDB still accepts writes.
+        """
         failure = storage_error(what, error)
         return failure if isinstance(failure, StorageExhausted) else self.fail(what, error)
 

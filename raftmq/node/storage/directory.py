@@ -51,11 +51,11 @@ class DataDirectory:
         self.path = path
         try:
             if create:
-                _let_us_in(path)
+                _restore_owner_access(path)
             self.path = path = _place(path)
             if create:
                 _make(path)
-                _let_us_in(path)
+                _restore_owner_access(path)
             self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as error:
             if is_shortage(error):
@@ -104,19 +104,19 @@ class DataDirectory:
             ) from None
 
     def _check(self) -> None:
-        for danger in self._dangers():
+        for danger in self._fatal_problems():
             raise StorageRefused(danger)
-        self._close_to_others()
+        self._make_private()
         for path in self._content():
-            _let_us_in(path)
+            _restore_owner_access(path)
 
     def problems(self) -> Iterator[str]:
         """Yield the problems of this directory, each with advice on how to fix it."""
-        yield from self._dangers()
+        yield from self._fatal_problems()
         if self._names() and self._mode & 0o077:
             yield f"{self.path} is open to other users: chmod 700 it, or start the node, which does so"
 
-    def _dangers(self) -> Iterator[str]:
+    def _fatal_problems(self) -> Iterator[str]:
         """Yield the reasons why a node must not use this directory."""
         status, names = os.fstat(self._descriptor), self._names()
         is_foreign = status.st_uid != os.geteuid()
@@ -142,7 +142,7 @@ class DataDirectory:
                     )
                     return
 
-    def _close_to_others(self) -> None:
+    def _make_private(self) -> None:
         """Set the mode to 0700. On file systems without modes, the mount options decide."""
         before = self._mode
         if before == 0o700:
@@ -214,13 +214,14 @@ def _owner(path: Path) -> int:
 
 
 def _may_write(path: Path) -> bool:
-    """Return whether this user is meant to write to `path`. Root always can, but if only the owner may write, running
-    as root is a mistake."""
+    """Return whether this user should write to `path`. For root, that requires the directory to be writable by its
+    group or by others, because otherwise running as root is probably a mistake.
+    """
     is_shared = os.lstat(path).st_mode & 0o022
     return os.access(path, os.W_OK | os.X_OK, effective_ids=True) and bool(is_shared or os.geteuid())
 
 
-def _let_us_in(path: Path) -> None:
+def _restore_owner_access(path: Path) -> None:
     """Restore the owner's permissions on `path`, if this user owns it."""
     try:
         status = os.lstat(path)
@@ -229,5 +230,5 @@ def _let_us_in(path: Path) -> None:
     needed = 0o700 if stat.S_ISDIR(status.st_mode) else 0o600
     lacks = needed & ~status.st_mode
     if lacks and status.st_uid == os.geteuid() and not stat.S_ISLNK(status.st_mode):
-        with suppress(OSError):  # the next open says what is wrong
+        with suppress(OSError):  # the next open reports the problem
             path.chmod(stat.S_IMODE(status.st_mode) | needed)

@@ -18,7 +18,7 @@ def is_data_row(row: bytes) -> bool:
 
 
 def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> LogEntry:
-    """Decode an entry like ``decode``, but raise StorageError if it is corrupt."""
+    """Decode a stored Raft log entry. Raises StorageError if it is corrupt."""
     try:
         return decode(row, payload)
     except CorruptEntry as error:

@@ -51,8 +51,8 @@ REPLICA_FAMILIES = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES, Fa
 
 
 def pair_key(generation: Generation, number: int) -> bytes:
-    """Build a key of the ``log``, ``payload``, ``offsets`` or ``times`` column family from a generation and a
-    number.
+    """Build a RocksDB key from the id of a replica's stored data (`generation`) and a log index, offset or time. The
+    ``log``, ``payload``, ``offsets`` and ``times`` column families use such keys.
     """
     return _PAIR.pack(generation, number)
 
@@ -104,7 +104,9 @@ def state_key(generation: Generation, kind: StateKind, key: bytes) -> bytes:
 
 
 def state_range(generation: Generation, kind: StateKind) -> tuple[bytes, bytes]:
-    """Return the key bounds [begin, end) of the ``state`` rows of one kind. A kind is at most 254."""
+    """Return the RocksDB key range [begin, end) of one kind of a replica's state machine data. `kind` must be between 1
+    and 254.
+    """
     assert 0 < kind < 255
     return _STATE.pack(generation, kind), _STATE.pack(generation, kind + 1)
 

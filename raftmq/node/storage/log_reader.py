@@ -29,9 +29,11 @@ T = TypeVar("T")
 
 
 class StoredLogs:
-    """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread. An iterator
-    yields the data as of its creation, not as of its first step. The exception is ``held``, which may read rows after a
-    long run of deleted rows later."""
+    """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread.
+
+    An iterator yields the data as of its creation, not as of its first step. The exception is ``held``, which scans a
+    compacted segment: after a long run of deleted rows it may see newer data.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -154,7 +156,9 @@ def _whole(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[L
 
 
 def _payload(payloads: Cursor, key: bytes) -> bytes:
-    """Read the payload with exactly this key. It must be the cursor's next row, as only data entries have payloads."""
+    """Return the batch payload stored under `key`, or raise StorageError. It must be the cursor's next row, because
+    payloads are stored in the order of their log entries.
+    """
     row = payloads.next()
     if row is None or row[0] != key:
         raise StorageError(f"the batch payload with key {key.hex()} is missing")

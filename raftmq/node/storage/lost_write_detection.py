@@ -1,4 +1,5 @@
-"""Decides at open whether a disk has lost synced writes, and marks its replicas suspect if so. Both stores use it.
+"""Detects at start-up that a disk has lost synced writes, and marks its replicas as suspect so that they do not vote
+until they have caught up. The RocksDB store and the in-memory store both use it.
 
 An open that finds a loss takes these steps, and a crash at any point is safe:
 
@@ -29,7 +30,7 @@ from raftmq.node.storage.row_codec import DiskIdentity
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 UNKNOWN_GROUP = GroupId(GENERATION_MAX)
-"""Means that any group may have been lost, because the marker that would bound them is lost too."""
+"""Means that any group may have been lost, because the sync checkpoint that bounds the group ids is lost too."""
 
 
 def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
@@ -84,8 +85,9 @@ def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
 def first_mark(
     disk: DiskIdentity, mark: MarkerRecord | None, rows: Sequence[ReplicaRow], sequence: int
 ) -> MarkerRecord:
-    """Return the first sync checkpoint record after opening the disk, to be written once the opening batch is
-    synced."""
+    """Return the first record for the sync checkpoint file after a start. Write it only after the database writes made
+    during the start are synced.
+    """
     terms = [row.hard_state.term for row in rows]
     groups = [row.group + 1 for row in rows]
     if mark is not None:

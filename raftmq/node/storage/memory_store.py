@@ -311,7 +311,9 @@ class MemoryStore:
 
     @property
     def losable(self) -> int:
-        """How many synced batches ``crash`` can lose."""
+        """Maximum number of already synced write batches that ``crash`` can discard, to simulate a disk that ignores
+        fsync.
+        """
         return self._disk.synced
 
     @property
@@ -460,7 +462,9 @@ class MemoryStore:
             self._fail("a write failed")
 
     def sync(self) -> None:
-        """Make all writes durable, together with the sync checkpoint of the previous sync."""
+        """Make all writes durable. As on a real disk, the sync checkpoint that detects lost writes becomes durable one
+        sync later.
+        """
         self._check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):

@@ -37,7 +37,7 @@ from raftmq.node.storage.row_codec import (
 from raftmq.node.storage.sync_checkpoint import Marker, MarkerLost, MarkerRecord, read_marker
 
 FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
-"""The mark of a directory whose first open has not completed."""
+"""The sync checkpoint record of a directory whose first open has not completed."""
 
 _START_OVER = (
     "Move the directory away: the node then starts with an empty disk, as a new store that has to be admitted again"
@@ -133,7 +133,7 @@ def _identify(database: Database, directory: DataDirectory, node: NodeId, found:
     return identity
 
 
-def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) -> list[ReplicaRow]:
+def _read_raft_state(database: Database, directory: DataDirectory, disk: DiskIdentity) -> list[ReplicaRow]:
     """Return the stored metadata of every replica, including its term and vote. Raises StorageRefused if any cannot be
     read; replica/recovery.py explains why that cannot be repaired like other damage."""
     try:
@@ -177,7 +177,7 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, fo
         mark, problem = None, "the sync checkpoint belongs to another disk"
     if mark is not None:
         problem = loss(mark, before.boot_count, database.sequence)
-    rows = _promises(database, directory, before)
+    rows = _read_raft_state(database, directory, before)
     disk, raised = replace(before, boot_count=next_boot(mark, before.boot_count)), tuple[ReplicaRow, ...]()
     if problem is not None:
         suspicion = suspect(rows, mark, before.lost)

@@ -1,5 +1,6 @@
-"""Stores a node's data in one RocksDB database, with a marker file that detects lost writes. See the README of this
-package."""
+"""Stores a node's data in one RocksDB database, with a sync checkpoint file that detects lost writes. See the README of
+this package.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ from raftmq.node.storage.sync_checkpoint import MarkerRecord
 from raftmq.node.storage.write_batch import BatchBuilder, Tails
 
 SETTLE_EVERY_S = 0.05
-"""How far the durable marker may lag behind the log under load. When idle, the driver calls ``settle``."""
+"""How far the durable sync checkpoint may lag behind the log under load. When idle, the driver calls ``settle``."""
 _WORTH_FILES_BYTES = 2 * 1024 * 1024
 """Memtables below this size are not worth flushing. Nearly empty ones already count as one MB."""
 
@@ -107,15 +108,17 @@ class RocksStore(StoredLogs):
             self._groups = builder.groups
 
     def sync(self) -> None:
-        """Make all writes durable. The sync checkpoint file is synced at most once per ``SETTLE_EVERY_S``, because
-        syncing a second file would delay every acknowledgement. It is synced at once if its upper bounds on terms or
-        groups were raised; see the README."""
+        """Make all writes durable, and record that in the sync checkpoint file, which detects lost writes.
+
+        That file is synced at most once per ``SETTLE_EVERY_S``, because syncing a second file would delay every
+        acknowledgement. It is synced at once if its upper bounds on terms or groups were raised; see the README.
+        """
         sequence, mark = self._database.sequence, self._marker.mark
         if sequence == mark.sequence:
             self.settle()
             return
         if not mark.covers(self._term, self._groups):
-            # Ceilings first: a vote in this term, or in this group, may be sent as soon as the sync is done.
+            # Sync the bounds first: a vote in this term, or in this group, may be sent as soon as the sync is done.
             self._note(mark.sequence)
             self.settle()
         elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:

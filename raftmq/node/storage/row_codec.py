@@ -183,7 +183,7 @@ def decode_offset(value: bytes) -> OffsetRow:
         raise StorageError(f"an offset index row of {len(value)} bytes is too short")
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
-        raise StorageError("offset index row checksum mismatch")
+        raise StorageError("a stored offset index entry is corrupt: checksum mismatch")
     fmt, index, count, term, wall_ms, payload_length, payload_crc = _OFFSET.unpack_from(body)
     if fmt != _OFFSET_FORMAT:
         raise StorageError(f"an offset index row has the unknown format {fmt}")
@@ -234,7 +234,7 @@ def decode_identity(value: bytes) -> DiskIdentity:
         )
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
-        raise StorageError("identity row checksum mismatch")
+        raise StorageError("the data directory's stored node identity is corrupt: checksum mismatch")
     _, node, store, boot, is_lost, group, term = _IDENTITY.unpack(body)
     lost = LostTail(GroupId(group), Term(term)) if is_lost else None
     return DiskIdentity(NodeId(node), StoreId(store), BootCount(boot), lost)

@@ -230,8 +230,10 @@ class _Check:
         self._check_second(entry, times)
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
-        """Check that the time index maps the second in which `entry` was appended to the first offset of that second.
-        If old entries were removed in the middle of a second, its index row remains and points to a removed record."""
+        """Check that the time index has the right first offset for the second in which `entry` was appended.
+
+        If old entries were removed in the middle of a second, its index row remains and points to a removed record.
+        """
         second = entry.wall_ms // TIME_BUCKET_MS
         if second <= self._newest_second:
             return

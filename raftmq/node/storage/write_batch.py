@@ -116,8 +116,11 @@ class Tails:
 
 
 class BatchBuilder:
-    """Translates write operations into one RocksDB write batch. The caller of ``build`` must update its cached log ends
-    and replica data ids from the results only after the write has succeeded."""
+    """Translates write operations into one RocksDB write batch.
+
+    The results of ``build`` include the new log ends and replica data ids. The caller must cache them only after the
+    write has succeeded.
+    """
 
     def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
         """Prepare to add write operations to the RocksDB `batch`. `generations` maps each Raft group to the id of the

@@ -28,7 +28,7 @@ class Pace:
         self._size = 0
         """The size of the last attempted batch."""
         self._owed = 0
-        """Bytes' worth of time to wait after `_since` before the next attempt. 0 means no wait."""
+        """The wait after `_since` before the next attempt, in bytes at the current rate. 0 means no wait."""
         self._since = 0.0
 
     def taken(self, size: int) -> None:

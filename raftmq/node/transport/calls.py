@@ -122,14 +122,16 @@ class ForwardChannel:
         return None
 
     async def _connect(self, deadline: float) -> None:
-        """Wait for one more connection. All calls that lack one share one dial. Raises ConnectionError."""
+        """Wait until one more connection to the peer is open. Concurrent callers share one connection attempt. Raises
+        ConnectionError.
+        """
         self._connections[:] = [connection for connection in self._connections if not connection.reason]
         if sum(connection.takes_calls for connection in self._connections) >= FORWARD_CONNECTIONS_MAX:
             limit = self._connections[-1].calls_max
             raise ConnectionError(f"all {FORWARD_CONNECTIONS_MAX} connections are at their limit of {limit} streams")
         now = asyncio.get_running_loop().time()
         if self._is_closed or now >= deadline:
-            raise ConnectionError(self._failure or "the node does not answer")
+            raise ConnectionError(self._failure or "the node did not accept a connection in time")
         is_due = not self._failure or now >= self._dialled_at + REDIAL_S
         if self._dialling is None or (is_due and self._dialling.done()):
             self._dialled_at = now
@@ -137,7 +139,7 @@ class ForwardChannel:
         until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
         done, _ = await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
         if self._failure or not done:
-            raise ConnectionError(self._failure or "the node does not answer")
+            raise ConnectionError(self._failure or "the node did not accept a connection in time")
 
     async def _dial(self) -> None:
         try:
@@ -211,7 +213,9 @@ async def _next_part(call: OutboundCall) -> bytes | None:
 
 
 async def accepts_connections(host: str, port: int) -> bool:
-    """Whether anything accepts connections at an address within a second. The kernel does, for a process that hangs."""
+    """Return whether a TCP connection to the address succeeds within a second. It does even if the process hangs,
+    because the kernel accepts it.
+    """
     try:
         async with asyncio.timeout(1):
             connected = await start_connection(await resolve(host, port))

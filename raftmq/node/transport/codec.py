@@ -132,7 +132,7 @@ def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> N
     to.lateness_ms = heartbeat.lateness_ms
     if heartbeat.led is not None:
         assert heartbeat.led.version == heartbeat.led_version, "a led set travels with its own version"
-        to.led_set.SetInParent()  # an empty set is not the same as none
+        to.led_set.SetInParent()  # an empty set differs from an absent one
         to.kafka_host, to.kafka_port = heartbeat.kafka_address or ("", 0)
         for key, host, port in heartbeat.listener_addresses:
             to.listener_addresses.add(key=key, host=host, port=port)
@@ -167,7 +167,9 @@ def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
 
 @lru_cache(maxsize=1_024)
 def _head(body: str, source: ReplicaId, target: ReplicaId) -> peer_pb2.RaftMessage:
-    """Return a message with its addresses, and with the field `body` set but empty. It must not be changed."""
+    """Return a protobuf template for Raft messages of type `body` from `source` to `target`. The caller must not modify
+    it.
+    """
     head = peer_pb2.RaftMessage()
     head.source.node, head.source.store = source
     head.target.node, head.target.store = target
@@ -252,9 +254,9 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
     faults: list[str] = []
     heartbeat = ack = None
     if message.HasField("heartbeat"):
-        heartbeat = _sound(faults, _decode_heartbeat, message.heartbeat)
+        heartbeat = _decode_or_skip(faults, _decode_heartbeat, message.heartbeat)
     if message.HasField("heartbeat_ack"):
-        ack = _sound(faults, _decode_heartbeat_ack, message.heartbeat_ack)
+        ack = _decode_or_skip(faults, _decode_heartbeat_ack, message.heartbeat_ack)
     messages: list[GroupMessage] = []
     for item in message.messages:
         try:
@@ -263,11 +265,11 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
             faults.append(str(error))
     notices: tuple[LeaderNotice, ...] = ()
     if message.notices:
-        notices = tuple(filter(None, map(partial(_sound, faults, _decode_notice), message.notices)))
+        notices = tuple(filter(None, map(partial(_decode_or_skip, faults, _decode_notice), message.notices)))
     return Decoded(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
 
 
-def _sound(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -> _Domain | None:
+def _decode_or_skip(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -> _Domain | None:
     """Return the decoded part of a frame. If it is invalid, add the reason to `faults` and return None."""
     try:
         return decode(wire)
@@ -366,7 +368,9 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
 
 
 def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMessage:
-    """Decode a ``RaftMessage``. Frequent messages are typed ``Any``, so that their numbers need no casts."""
+    """Validate and decode a protobuf ``RaftMessage``. Raises MalformedFrame. `wire` is typed ``Any`` to avoid casts on
+    this hot path.
+    """
     sender, receiver, group, term = wire.source, wire.target, wire.group, wire.term
     address = source, target, term
     if (sender.node, sender.store) != source:
@@ -402,22 +406,24 @@ def _decode_append_entries(address: _Address, wire: Any) -> Message:
         sealed = decode_entry(item.header, item.payload)
         if sealed.index != index + 1 or not term <= sealed.term <= leader_term:
             raise MalformedFrame(
-                f"entry ({sealed.index}, term {sealed.term}) cannot follow ({index}, term {term}) in an append of "
-                f"term {leader_term}"
+                f"an AppendEntries of term {leader_term} has an invalid sequence: entry ({sealed.index}, term "
+                f"{sealed.term}) cannot follow ({index}, term {term})"
             )
         index, term, kind = sealed.index, sealed.term, sealed.kind
         membership = decode_membership(sealed.inline) if kind is EntryKind.MEMBERSHIP else None
         entries.append(Entry(index, term, kind, sealed, sealed.size, membership))
     commit, admission = wire.commit_index, wire.admission
     if (largest := max(index, commit, admission)) > NUMBER_MAX or prev_term > TERM_MAX:
-        raise _too_large(("term", prev_term, TERM_MAX), ("index or admission", largest, NUMBER_MAX))
+        raise _too_large(("term", prev_term, TERM_MAX), ("log index or membership change number", largest, NUMBER_MAX))
     return AppendEntries(source, target, leader_term, prev_index, prev_term, tuple(entries), commit, admission)
 
 
 def _decode_append_reply(address: _Address, wire: Any) -> Message:
     match, prev, commit, admission = wire.match_index, wire.prev_index, wire.commit_index, wire.admission
     if (largest := max(match, prev, commit, admission)) > NUMBER_MAX or wire.hint_term > TERM_MAX:
-        raise _too_large(("index or admission", largest, NUMBER_MAX), ("term", wire.hint_term, TERM_MAX))
+        raise _too_large(
+            ("log index or membership change number", largest, NUMBER_MAX), ("term", wire.hint_term, TERM_MAX)
+        )
     return AppendReply(*address, match, wire.rejected, prev, wire.hint_term, wire.suspect, commit, admission)
 
 

@@ -15,8 +15,11 @@ class CutOff(Exception):
 
 
 async def check_encryption(config: NodeConfig) -> None:
-    """Raise CutOff if some running nodes accept only TLS and this node has none, or the reverse, and this node does not
-    form a majority with the compatible ones. So the check never excludes a node that the cluster could use."""
+    """Raise CutOff if a mismatch between TLS and plain text would keep this node from reaching a majority.
+
+    That is the case if some running nodes accept only TLS and this node has none, or the reverse, and this node does
+    not form a majority with the compatible ones. So the check never excludes a node that the cluster could use.
+    """
     cluster = config.cluster
     if cluster.accepts_both:
         return

@@ -168,7 +168,7 @@ class PeerLink:
         self._outbox = SendQueue(limits)
         self._redial = asyncio.Event()
         self._call: _StreamCall | None = None
-        self._cut = ""  # why this side ended the stream that is up
+        self._cut = ""  # why this side ended the current stream
         self._last_rejection = ""
         self._stats = LinkStats(route.node, route.channel)
         self._task = asyncio.get_running_loop().create_task(

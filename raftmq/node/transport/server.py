@@ -65,8 +65,9 @@ class InboundStats:
 
 
 class _Stream(InboundCall):
-    """An incoming ``Send`` stream from a peer: a handshake (hello), then frames. On request, empty responses
-    acknowledge the sender's keepalives."""
+    """An incoming gRPC stream on which a peer sends a handshake (hello) and then batches of Raft messages (frames). If
+    the peer asks for it, its keepalives are answered with empty responses.
+    """
 
     def __init__(self, server: PeerServer, connection: InboundConnection, number: int) -> None:
         super().__init__(connection, number, SEND, server.counts)

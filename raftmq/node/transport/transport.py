@@ -79,7 +79,11 @@ class GrpcTransport:
     async def forward(
         self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
     ) -> peer_pb2.ForwardResponse:
-        """Forward `request` to `node`. See ``ForwardChannel.forward`` for the errors and their outcomes."""
+        """Forward a request to `node` and return its response.
+
+        Raises Unavailable (NOT_APPLIED) if the request was not processed. Otherwise raises the peer's error, or an
+        error whose outcome is UNKNOWN.
+        """
         peer = self._peers.get(node)
         if peer is None:
             raise Unavailable(f"the address of node {node} is not known")
@@ -88,7 +92,9 @@ class GrpcTransport:
     async def fetch_snapshot(
         self, node: NodeId, group: GroupId, from_index: LogIndex
     ) -> AsyncGenerator[SnapshotPart, None]:
-        """Yield the parts of a snapshot of `node`'s replica. Raises the errors of ``calls.fetch_snapshot``."""
+        """Yield the parts of a snapshot of `node`'s replica. Raises Unavailable if the stream breaks or stalls, and
+        MalformedFrame for an invalid part.
+        """
         peer = self._peers.get(node)
         if peer is None:
             raise Unavailable(f"the address of node {node} is not known")

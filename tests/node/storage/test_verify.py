@@ -312,7 +312,10 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
         f"stored metadata belongs to group {TRIMMED}",
     ),
     "no identity": (lambda _, b: b.delete(Family.NODE, IDENTITY_KEY), "the identity row is missing"),
-    "bad identity": (lambda _, b: b.put(Family.NODE, IDENTITY_KEY, b"\0\x01" + b"x" * 41), "identity row checksum"),
+    "bad identity": (
+        lambda _, b: b.put(Family.NODE, IDENTITY_KEY, b"\0\x01" + b"x" * 41),
+        "stored node identity is corrupt: checksum",
+    ),
 }
 
 

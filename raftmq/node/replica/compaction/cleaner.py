@@ -52,7 +52,7 @@ class CompactionState:
 
     def __init__(self, segment: SegmentRow | None) -> None:
         self.segment = segment
-        """The segment's row as of the latest round, or None if there is no segment."""
+        """The segment's metadata as of the latest write batch, or None if there is no segment."""
         self.readable_before = Offset(0) if segment is None else segment.before
         """Records below this offset are read from the segment, and are on disk."""
         self._order: CompactionStep | None = None
@@ -111,9 +111,12 @@ class CompactionState:
         return self._order
 
     def _next(self, replica: Replica, machine: PartitionMachine) -> CompactionStep | None:
-        """Choose the next compaction step. Records below the log start offset are removed first, because the removal of
-        old log entries waits for that. Then entries are moved into the compacted segment. Tombstones are removed last,
-        so that each of them has been in the segment."""
+        """Choose the next compaction step, or return None if there is no work.
+
+        Records below the log start offset are removed first, because the removal of old log entries waits for that.
+        Then entries are moved into the compacted segment. Tombstones are removed last, so that each of them has been in
+        the segment.
+        """
         first, target, segment = replica.row.raft_start, machine.compaction_target, self.segment
         if segment is None:
             segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
@@ -175,13 +178,15 @@ class CompactionState:
 
     @property
     def lets_trim(self) -> bool:
-        """Whether entries below the log start offset may be removed from the log. The compacted segment's records are
-        older, so they have to be removed first."""
+        """Whether retention may delete entries from the start of the log. It may not while the compacted segment is in
+        use or still has records, which are older and must be deleted first.
+        """
         return self.segment is None or not (self.segment.records or self._holds)
 
     def trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
-        """Update and return the summary of the empty compacted segment after the log was trimmed to begin at
-        `before`."""
+        """Record that retention has deleted the log entries before offset `before` while the compacted segment was
+        empty, and return the segment's updated metadata.
+        """
         assert self.lets_trim
         assert self.segment is not None
         assert before <= log_start

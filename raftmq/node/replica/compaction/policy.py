@@ -54,7 +54,9 @@ LITTLE_MS = 15_000
 
 @frozen
 class Compaction:
-    """The compaction settings of a topic. See the topic settings of the same names. Times are in milliseconds."""
+    """A topic's log compaction settings: how long tombstones are kept, the minimum and maximum compaction lag, and the
+    minimum dirty ratio. Times are in milliseconds.
+    """
 
     delete_retention_ms: int = 86_400_000
     min_lag_ms: int = 0
@@ -105,8 +107,9 @@ def plan_compaction(
 
 
 def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
-    """Return how many of the oldest extents (runs of log entries) the readers and the topic settings allow to be
-    compacted."""
+    """Return how many of the oldest ranges of log entries (extents) may be compacted now. They must end by offset
+    `most` and be older than the topic's minimum compaction lag.
+    """
     end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
     if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
         end += 1
@@ -132,8 +135,9 @@ class Compactor:
         """Groups with an undecided ``CompactCommand`` that this node proposed."""
 
     def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
-        """Propose the offset up to which `replica`, which this node leads, is compacted, if compaction is due. Return
-        whether it was proposed. `stamp` holds the timestamps of a proposal made now."""
+        """If compaction is due in the partition that `replica` leads, propose a command with the offset to compact up
+        to. Return whether it was proposed. `stamp` holds the current monotonic and wall-clock times.
+        """
         machine, wanted = replica.machine, self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
             return False
@@ -151,7 +155,7 @@ class Compactor:
                 Proposal(commands.COMPACT_COMMAND_VERSION, 0, commands.encode(command), stamp=stamp), done
             )
         except RaftError:
-            return False  # leadership is being handed over, or the quorum is slow: the next round will do
+            return False  # leadership is being transferred, or the quorum is slow: retry at the next check
         self._proposed.add(replica.id)
         return True
 

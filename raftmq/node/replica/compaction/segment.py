@@ -82,9 +82,12 @@ Breathe = Callable[[], None]
 
 @frozen
 class CompactionStep:
-    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment,
-    remove old tombstones, or remove records below the log start offset. These raise the offsets F, T and L of the
-    module docstring, respectively. The step is based on the state of the segment when it was planned."""
+    """One planned step of log compaction. It either moves log entries into the compacted segment, removes old
+    tombstones, or removes records below the log start offset.
+
+    These raise the offsets F, T and L of the module docstring, respectively. The step is based on the state of the
+    segment when it was planned.
+    """
 
     generation: Generation
     segment: SegmentRow
@@ -174,7 +177,9 @@ class _SliceBuilder:
         return self._done(replace(order.segment, before=moving.before), last)
 
     def _put(self, moving: _MovedRecords) -> None:
-        """Add the surviving records. This loop runs once per record, so it makes as few calls as possible."""
+        """Add the latest record of each key to the compacted segment, replacing the key's older record. The loop runs
+        once per record, so it makes as few calls as possible.
+        """
         found = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in found]
         olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
@@ -206,14 +211,16 @@ class _SliceBuilder:
             self._add(offset, value, hash_of_record(offset, value), entry.count)
 
     def _add(self, offset: Offset, value: bytes, digest: bytes, count: int = 1) -> None:
-        """Add a record without a key, or a whole batch."""
+        """Add a record without a key, or a whole batch, to the compacted segment, unless it is below the log start
+        offset.
+        """
         if offset >= self._order.segment.log_start:
             self._rows.append((record_key(offset), value))
             self._count(count, len(value), digest)
             self._step()
 
     def _drop(self, old: KeyIndexEntry) -> None:
-        """Remove a record, but not its row in the key index."""
+        """Remove a record from the compacted segment. The caller must update its entry in the key index."""
         self._count(-1, -old.size, old.hash)
         self._rows.append((record_key(old.offset), None))
         if old.is_deletion:
@@ -256,7 +263,9 @@ class _SliceBuilder:
         return self._done(replace(order.segment, log_start=reached))
 
     def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
-        """Return up to ``CHANGES_MAX`` rows of one kind from `begin` to `end`."""
+        """Return the offsets and values of up to ``CHANGES_MAX`` records or tombstones of the compacted segment, from
+        offset `begin` to `end`.
+        """
         found: list[tuple[Offset, bytes]] = []
         row_key = record_key if kind == RECORD else deletion_key
         for key, value in self._store.held(self._order.generation, row_key(begin), row_key(end)):
@@ -325,7 +334,9 @@ class _MovedRecords:
         return True
 
     def _counts(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
-        """Return whether the batch has committed records. All transactions up to this point of the log are decided."""
+        """Return whether compaction keeps the batch's records, which it does unless the batch is a transaction marker
+        or was aborted. No transaction up to this point of the log is still open.
+        """
         if header.flags & FLAG_CONTROL:
             return False
         return not header.flags & FLAG_TRANSACTIONAL or not any(
@@ -405,7 +416,8 @@ def read_records(
 def read_segment_records(
     store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term, *, exact_times: bool = False
 ) -> SegmentRead | None:
-    """Read like ``read_records``, but only from the segment. Return None if it ends at or before `offset`.
+    """Read batches from the compacted segment, starting at `offset`, up to about `max_bytes`. Return None if the
+    segment ends at or before `offset`.
 
     The segment may change during the read. Its row is read first, and no record past the end given in that row is
     returned. Any record that was replaced since then was replaced by one past that end, which the reader has yet to
@@ -443,7 +455,9 @@ def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | 
 
 
 def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
-    """Search the segment by bisection, which works because append times never decrease."""
+    """Return the offset of the first record in the compacted segment that was appended at `wall_ms` or later, or None.
+    A binary search works because append times never decrease.
+    """
     segment = read_segment(store, generation)
     if segment is None:
         return None
@@ -469,7 +483,9 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
 
 
 def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset:
-    """Return the offset of the first record from `begin` on, or `begin` if there is none. Raises StorageError."""
+    """Return the offset of the compacted segment's first record at or after `begin`, or `begin` if there is none.
+    Raises StorageError.
+    """
     first = next(store.held(generation, record_key(begin), KEY), None)
     try:
         return begin if first is None else key_offset(first[0])
@@ -535,7 +551,7 @@ class IncomingSegment:
 
         Raises CorruptEntry if the row is invalid.
         """
-        with _as_entries():
+        with _as_corrupt_entry():
             self.row = SegmentRow.decode(row)
         self._so_far = replace(self.row, records=0, size=0, digest=0)
         self._next = self.row.log_start
@@ -549,11 +565,11 @@ class IncomingSegment:
         """Verify the next records of the incoming segment, and return the keys and values to store. Raises CorruptEntry
         if they cannot belong to this segment."""
         rows: Rows = []
-        with _as_entries():
+        with _as_corrupt_entry():
             for offset, value in records:
                 if not self._next <= offset < self.row.before:
                     raise CorruptSegment(
-                        f"expected a record with an offset in [{self._next}, {self.row.before}), but got {offset}"
+                        f"a compacted record has offset {offset}, outside the range [{self._next}, {self.row.before})"
                     )
                 self._next = Offset(offset + 1)
                 kept, digest = decode_kept(value), hash_of_record(offset, value)
@@ -587,7 +603,7 @@ def _record(content: bytes) -> types_pb2.Record:
 
 
 @contextmanager
-def _as_entries() -> Iterator[None]:
+def _as_corrupt_entry() -> Iterator[None]:
     """Convert CorruptSegment to CorruptEntry, so that a damaged transfer is reported like damaged entries."""
     try:
         yield

@@ -18,7 +18,8 @@ LINGER_MAX = 20
 
 
 class BatchAccumulator:
-    """Collects the small requests that arrive for a partition while the previous shared entry is uncommitted.
+    """Collects small produce requests for a partition, to append them as one shared log entry once the previous such
+    entry has committed.
 
         requests ──add──> accumulator ──drain──> one batch, one entry ──> a pending ack for each request
 
@@ -58,7 +59,8 @@ class BatchAccumulator:
         )
 
     def add(self, append: PendingAppend) -> bool:
-        """Add a request to the next shared entry, and return whether the earliest request deadline has changed."""
+        """Add a produce request to the batch that is being collected, and return whether it has the earliest
+        deadline."""
         request = append.request
         self._appends.append(append)
         self._count += request.records.count
@@ -78,7 +80,9 @@ class BatchAccumulator:
 
     @property
     def is_lingering(self) -> bool:
-        """Whether the next shared entry is being delayed until ``look_at`` to collect more requests."""
+        """Whether the append of the collected requests is being delayed until ``look_at``, so that more can join the
+        batch.
+        """
         return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected
 
     def lingers(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:

@@ -45,7 +45,9 @@ class Acks(IntEnum):
 
 
 class Place(NamedTuple):
-    """The offset and append time of the record with a given id."""
+    """The result for one record with a deduplication id: its offset and append time, or those of the original if it is
+    a duplicate.
+    """
 
     offset: Offset
     is_duplicate: bool
@@ -151,7 +153,9 @@ class PendingAcks:
         return self._deadlines[0][0] if self._deadlines else None
 
     def reached(self, acks: Acks, index: LogIndex) -> list[PendingAck]:
-        """Remove and return the requests at level `acks` up to `index`, in log order. The caller completes them."""
+        """Remove and return the produce requests that wait for the level `acks` and whose entries are at or below
+        `index`, in log order. The caller acknowledges them.
+        """
         heap = self._heaps[acks]
         taken: list[PendingAck] = []
         while heap and heap[0][0] <= index:
@@ -300,8 +304,9 @@ class InSyncSet:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the log has been idle for so long that the index which a replica needs to be in sync no longer rises
-        with time."""
+        """Whether nothing was appended within the allowed replica lag, so that a replica must hold the whole log to be
+        in sync.
+        """
         return not self._growth
 
     def floor(self, now: Tick) -> LogIndex:
@@ -358,7 +363,9 @@ def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
 
 
 class GroupFollowers:
-    """The leader's view of a group's voters, from their responses and from their nodes' heartbeats."""
+    """The facts from which a leader computes the in-sync set: each voter's match index, and whether it may have lost
+    data, is dead or is low on disk space.
+    """
 
     def __init__(self, node: RaftNode, nodes: NodeHeartbeats) -> None:
         self.matches = node.voter_matches

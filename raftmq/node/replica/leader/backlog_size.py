@@ -29,8 +29,9 @@ class Depth:
         return Depth(self.records + count, self.bytes + size, self.age_ms)
 
     def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
-        """Compare this backlog with the fraction `part` / `whole` of `limit`. Return the name, value and limit of the
-        first measure (records, bytes or age) that exceeds it, or None if none does."""
+        """Check this backlog against `limit`, scaled by `part` / `whole`. Return the name, value and limit of the first
+        measure (records, bytes or age) that is exceeded, or None.
+        """
         for measure, depth, most in (
             ("records", self.records, limit.max_records),
             ("bytes", self.bytes, limit.max_bytes),
@@ -71,11 +72,13 @@ def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall
 def start_that_fits(
     limit: DepthLimit, extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int
 ) -> Offset:
-    """Return the new log start offset at which the backlog fits within `limit` with some headroom, counting the
-    `in_flight` bytes and the incoming batch. `end` is the offset after that batch. The result may lie within a batch,
-    so the last records of an oversized batch are kept."""
+    """Return the offset before which records must be dropped for the backlog to fit within `limit`, with some headroom.
+
+    The backlog includes the `in_flight` bytes and the incoming batch, and `end` is the offset after that batch. The
+    result may lie within a batch, so the last records of an oversized batch are kept.
+    """
     records, most = limit.max_records - limit.max_records // SPARE, limit.max_bytes - limit.max_bytes // SPARE
-    if extents.hidden.visible(low, end) < end - low:  # the arithmetic below takes every offset for a record
+    if extents.hidden.visible(low, end) < end - low:  # the arithmetic below assumes that every offset is a record
         wanted = replace(limit, max_records=records, max_bytes=most)
 
         def fits(start: int) -> bool:

@@ -206,7 +206,7 @@ class DepthLimiter:
             return
         if batch.priority >= BASIC_PRIORITY_MAX or not room.is_known:
             raise self._full(batch, room, full)
-        raise self._dropped(batch, room, full, f"priority {batch.priority} is too low")
+        raise self._dropped(batch, room, full, f"its priority {batch.priority} is too low to be accepted")
 
     def _full(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
         room.overflows.refuse(self._group, room.limit.overflow, batch.count)
@@ -281,13 +281,14 @@ class QueueGroupDepth:
 
     @property
     def at_once(self) -> int:
-        """Maximum number of enqueued records that the queue group drops in one log entry."""
+        """Maximum number of records that one log entry may drop from the queue group's delivery state."""
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
     def chooses(self) -> bool:
-        """Whether the overflow policy selects individual records to drop, so that the queue group must first add them
-        to its delivery state (enqueue them)."""
+        """Whether the overflow policy drops records by priority or by sampling, rather than oldest first. The queue
+        group must then load them into its delivery state before it can choose.
+        """
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
@@ -313,15 +314,17 @@ class QueueGroupDepth:
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
 
     def value_bytes(self, extents: Extents, end: int) -> int:
-        """Return the total size of the values in the backlog before `end`. Records that are not enqueued yet are
-        assumed to be as large as the others."""
+        """Return the total size of the record values in the backlog before offset `end`. Records that the queue group
+        has not read from the log yet are assumed to be of average size.
+        """
         state = self.state
         size = state.value_bytes(state.frontier, leased=self.counts_leased)
         return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
-        """Return how many of the queue group's records fit within its count and size limits, with no headroom, or None
-        if all of them do."""
+        """Return how many records the queue group can keep without exceeding its count and size limits, or None if its
+        whole backlog fits.
+        """
         records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
@@ -330,7 +333,7 @@ class QueueGroupDepth:
 
     def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
         """Return the offset below which all unleased records should be dropped, or None if none should be."""
-        limit, depth = _of_the_oldest(self.limit), self.depth(extents, end, 0, wall_ms)
+        limit, depth = _drop_oldest_limit(self.limit), self.depth(extents, end, 0, wall_ms)
         if depth.beyond(limit) is None:
             return None
         by_age = replace(limit, max_records=0, max_bytes=0)
@@ -361,7 +364,9 @@ class QueueGroupDepth:
         return sorted(islice(chain.from_iterable(map(by_priority.__getitem__, sorted(by_priority))), count))
 
     def _idle(self, number: int) -> int:
-        """Return the offset of the unleased record at zero-based position `number`."""
+        """Return the offset of the n-th oldest record in the backlog that is not leased to a worker, counting `number`
+        from 0.
+        """
         state = self.state
         unseen = number - state.ready - len(state.waiting)
         if unseen >= 0:
@@ -391,10 +396,12 @@ def rooms(
     return found
 
 
-def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
-    """Return the backlog limit beyond which a queue group drops its oldest records, even if its overflow policy
-    normally drops others. Only dropping the oldest records reduces the backlog's age, and even a sampled backlog may be
-    too large."""
+def _drop_oldest_limit(limit: DepthLimit) -> DepthLimit:
+    """Return the backlog limit beyond which a queue group drops its oldest records, whatever its overflow policy.
+
+    Policies that drop by priority or by sampling need this too. Only dropping the oldest records reduces the backlog's
+    age, and even a sampled backlog may be too large.
+    """
     match limit.overflow:
         case Overflow.SAMPLE:
             most = SAMPLED_UP_TO * limit.max_records, SAMPLED_UP_TO * limit.max_bytes
@@ -462,8 +469,9 @@ class ConsumedPositions:
         self._agreed: Starts = {}
 
     def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Advance the offset at which new groups start in each partition to just after the records that all known
-        groups have finished, and return these offsets."""
+        """Make new consumer groups start after the acknowledged records that are about to be deleted, and return that
+        start offset for each partition in `groups`. This is the first step of deleting those records safely.
+        """
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
             found, done_below = self._find(group), self.done_below(group, now)
@@ -475,9 +483,12 @@ class ConsumedPositions:
         return starts
 
     def update(self, consumers: Mapping[GroupId, Consumers], as_of: Tick, starts: Starts) -> None:
-        """Store the consumer group positions of each partition, as polled from the coordinators at time `as_of`. The
-        positions of a partition that is not listed are unknown. `starts` are the start offsets for new groups that
-        ``announce`` had set at the time of the poll."""
+        """Store the committed offsets of each partition's consumer groups, as polled from the coordinators at time
+        `as_of`.
+
+        The positions of a partition that is not listed are unknown. `starts` are the start offsets for new groups that
+        ``announce`` had set at the time of the poll.
+        """
         self._consumers, self._as_of, self._agreed = consumers, as_of, starts
 
     def is_known(self, group: GroupId, now: Tick) -> bool:
@@ -501,7 +512,9 @@ class ConsumedPositions:
         return min(positions, default=None)
 
     def furthest_behind(self, group: GroupId) -> str | QueueId | None:
-        """Return the name of the consumer group or the id of the queue group at ``lowest_unconsumed``, if any."""
+        """Return the name of the consumer group, or the id of the queue group, that is furthest behind in a partition,
+        or None if there is none.
+        """
         queues, consumers = self.queues(group), self._of(group)
         of_queues = (
             []
@@ -514,25 +527,32 @@ class ConsumedPositions:
         return None if consumers is None or lowest is None else consumers.lowest_group
 
     def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
-        """Return the first offset that must not be deleted, because a queue group is configured to retain the records
-        that it, or any other group, has not finished. Return None if no queue group retains records. Return 0 if
-        records are retained for all groups and their positions are unknown."""
+        """Return the offset from which a partition's records must be kept despite retention, because they are not
+        acknowledged yet. Return None if no queue group is configured to retain such records.
+
+        A queue group retains the records that it, or optionally any other group, has not finished. The result is 0 if
+        records are retained for all groups and their positions are unknown.
+        """
         queues = self.queues(group)
         needed = None if queues is None else queues.needed_from()
-        return None if queues is None or needed is None else self._agreeable(group, queues, needed, now)
+        return None if queues is None or needed is None else self._limit_to_consumers(group, queues, needed, now)
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
-        """Return the offset below which records may be deleted at once, because a queue group is configured to delete
-        acknowledged records and no other group still needs them. Return None if no queue group is configured that way
-        or the topic does not allow it. The result never exceeds ``kept_from``."""
+        """Return the offset below which a partition's records are acknowledged and no longer needed, so that they may
+        be deleted before retention expires.
+
+        Return None if no queue group is configured to delete acknowledged records, or if the topic does not allow it.
+        The result never exceeds ``kept_from``.
+        """
         queues = self.queues(group)
         if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
-        return self._agreeable(group, queues, queues.done_below(), now)
+        return self._limit_to_consumers(group, queues, queues.done_below(), now)
 
-    def _agreeable(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
-        """Return the offset `needed`, lowered to the position of the slowest consumer group if records are retained for
-        all groups. In that case, return 0 while the positions are unknown."""
+    def _limit_to_consumers(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
+        """Return the first offset to keep: `needed` or, if records are also retained for consumer groups, the position
+        of the slowest one if that is lower. In that case, return 0 while their positions are unknown.
+        """
         if not queues.keeps_for_all():
             return needed
         consumers = self._of(group)
@@ -541,16 +561,21 @@ class ConsumedPositions:
         return needed if consumers.lowest is None else min(needed, consumers.lowest)
 
     def agreed(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
-        """Return the offset below which the leader of `term` may delete acknowledged records now. It is `done_below`,
-        but if records are retained for all groups, it is capped at the start offset for new groups as of the last poll
-        of the coordinators."""
+        """Return the offset below which the leader of `term` may delete acknowledged records without affecting a
+        consumer group that has just been created.
+
+        This is `done_below`. If records are retained for all groups, it is capped at the start offset for new groups as
+        of the last poll of the coordinators.
+        """
         queues = self.queues(group)
         if self._as_of is None or queues is None or not queues.keeps_for_all():
             return done_below
         return min(done_below, _said(self._agreed, group, term))
 
     def start(self, group: GroupId, term: Term) -> Offset:
-        """Return the start offset that the leader of `term` announced for new groups, or 0."""
+        """Return the offset at which new consumer groups start in a partition, as set by the leader of `term`, or 0 if
+        it has set none.
+        """
         return _said(self._starts, group, term)
 
     def _of(self, group: GroupId) -> Consumers | None:
@@ -573,7 +598,7 @@ def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
 
 
 def position(group: QueueGroup, *aside: OffsetSet) -> Offset:
-    """Return the first record that the group has not finished, ignoring the offsets in `aside`."""
+    """Return the offset of the queue group's oldest unfinished record, ignoring the offsets in `aside`."""
     for page in group.open.pages():  # by page, because this runs for every batch and many may be parked
         left = group.open.page(page)
         for offsets in aside:

@@ -147,8 +147,9 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
 
 
 def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
-    """Return the offset and append time for each record id in `ids`, given that ids which are not duplicates are
-    appended once each from `offset` on."""
+    """Return the offset and append time for each record id in `ids`. New ids get consecutive offsets from `offset` on,
+    and a duplicate gets the offset and time of its original.
+    """
     new: dict[str, Offset] = {}
     places: list[Place] = []
     for record_id, original in zip(ids, originals, strict=True):
@@ -216,7 +217,7 @@ class PartitionLeader:
         return self.group.halted is None and self.group.node.leads(self.term)
 
     def voters_changed(self) -> None:
-        """Update ``all_in_sync`` after a change of the configuration."""
+        """Recompute whether all voters are in sync, after a membership change."""
         self.all_in_sync = self.announced == self.group.voters()
 
     def announce(self, members: tuple[ReplicaId, ...]) -> bool:
@@ -292,8 +293,11 @@ class PartitionLeader:
     def _append_named(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
     ) -> None:
-        """Append the records whose ids are not duplicates. The originals of the duplicates may be uncommitted, but they
-        come earlier in the log, so the request waits for one entry: its own or that of the newest original."""
+        """Append a batch whose records have deduplication ids, leaving out the duplicates.
+
+        The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
+        one entry: its own or that of the newest original.
+        """
         assert self._overlay is not None
         originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp[1])
@@ -466,8 +470,9 @@ class PartitionLeader:
             self.pending_acks.add(pending)
 
     def remembers(self, window: Window) -> bool:
-        """Return whether this serving leader already uses `window` to deduplicate message ids, or the group has
-        none."""
+        """Return whether the deduplication window for message ids needs no update: this leader is serving and already
+        uses `window`, or the Raft group does not deduplicate.
+        """
         return self._overlay is None or (self.current and self.group.can_serve() and self._overlay.window == window)
 
     def remember_ids(self, window: Window, now: Tick, wall_ms: int) -> bool:
@@ -488,25 +493,31 @@ class PartitionLeader:
     # -- shared entries --------------------------------------------------------------------------------------------
 
     def _accumulate(self, append: PendingAppend, records: PlainRecords, now: Tick, wall_ms: int) -> bool:
-        self._admit_like_last(append, now, ADMISSION_TICKS)
+        self._admit_cached(append, now, ADMISSION_TICKS)
         is_full = not self.accumulator.fits(records, append.request.limits.max_batch_bytes)
         if is_full:
             self.flush(now, wall_ms)
         return self.accumulator.add(append) or is_full or (self._may_flush() and not self.accumulator.is_lingering)
 
     def _may_flush(self) -> bool:
-        """Return whether the previous shared entry is committed, or a request must not wait for that."""
+        """Return whether the accumulated produce requests may be appended now: the previous batch of them has
+        committed, or one of them has acks LEADER or NONE.
+        """
         return self.accumulator.is_urgent or self.group.node.commit_index >= self._shared_index
 
     def flush_due(self, now: Tick, wall_ms: int) -> None:
-        """Append the accumulated records at the start of a round, unless the previous shared entry is in flight."""
+        """Append the accumulated produce requests as one log entry, unless they should wait for the previous such entry
+        to commit or for more requests.
+        """
         if len(self.accumulator) and self._may_flush():
             shared_by = self._shared_by if now - self._shared_at <= self._commit_ticks + LINGER_MAX else 0
             if not self.accumulator.lingers(now, self._commit_ticks, shared_by):
                 self.flush(now, wall_ms)
 
     def flush(self, now: Tick, wall_ms: int) -> None:
-        """Append what was accumulated, as one entry. Admission is repeated: replicas may have left the in-sync set."""
+        """Append the accumulated produce requests as one log entry. Each is checked again first, because replicas may
+        have left the in-sync set.
+        """
         if not len(self.accumulator) or not self.current:
             return  # if leadership has ended, `lost` fails the requests
         appends = [append for append in self.accumulator.drain() if self._still_admits(append, now)]
@@ -529,14 +540,16 @@ class PartitionLeader:
 
     def _still_admits(self, append: PendingAppend, now: Tick) -> bool:
         try:
-            self._admit_like_last(append, now, 1)
+            self._admit_cached(append, now, 1)
         except RaftmqError as error:
             append.done(error)
             return False
         return True
 
-    def _admit_like_last(self, append: PendingAppend, now: Tick, ticks: int) -> None:
-        """Call ``_admit``, unless a request with the same conditions was admitted less than `ticks` ago."""
+    def _admit_cached(self, append: PendingAppend, now: Tick, ticks: int) -> None:
+        """Raise an error unless this leader can accept the request. The check is skipped if a request with the same
+        acks and minimum in-sync replicas passed it less than `ticks` ago.
+        """
         acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
         last = self._admitted
         if last is None or now - last[0] >= ticks or last[1:] != (acks, min_in_sync):
@@ -592,7 +605,9 @@ class PartitionLeader:
             pending.end(ack)
 
     def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
-        """Build an acknowledgement. `beside` is one just built for another request in the same entry."""
+        """Build the acknowledgement of a produce request. If `beside` is given, reuse the replicas and timings of that
+        acknowledgement, which is for another request in the same log entry.
+        """
         if beside is None:
             matches = self.group.node.voter_matches()
             replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
@@ -613,7 +628,9 @@ class PartitionLeader:
         self.accumulator.expire(now)
 
     def deadline(self) -> Tick | None:
-        """Return the earliest request deadline, or the time of the accumulator's next check."""
+        """Return when a waiting produce request next times out or the accumulated requests are checked again, whichever
+        is earlier.
+        """
         due, accumulator = self.pending_acks.deadline(), self.accumulator
         return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 

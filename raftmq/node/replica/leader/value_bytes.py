@@ -29,11 +29,13 @@ class _Batch(NamedTuple):
     end: int
     size: int
     total: int
-    """The size of this batch and of all that were noted before it."""
+    """The size of this batch and of all earlier tracked batches."""
 
 
 class AppendedValues:
-    """The value sizes of the batches that a leader has appended, and that some group has not enqueued yet."""
+    """Tracks the total size of the record values in each appended batch, until every queue group has read the batch
+    into its delivery state.
+    """
 
     def __init__(self) -> None:
         self._batches: list[_Batch] = []
@@ -47,9 +49,10 @@ class AppendedValues:
         del self._batches[: self._position(below)]
 
     def since(self, offset: int, end: int) -> tuple[int, int]:
-        """Return the first offset at or after `offset` whose batch size was recorded, and the total size of the record
-        values from there on. Return `end` and 0 if there is no such offset. A partly included batch counts in
-        proportion."""
+        """Return the first tracked offset at or after `offset`, and the total size of the record values from there on.
+
+        Return `end` and 0 if there is no such offset. A partly included batch counts in proportion.
+        """
         at = self._position(offset)
         if at == len(self._batches):
             return end, 0

@@ -64,7 +64,7 @@ class HeartbeatAcks:
         self.last = 0
         """Sequence of the newest one that was acknowledged."""
         self.timed: tuple[int, Tick] | None = None
-        """The heartbeat whose acknowledgement is timed: one at a time."""
+        """The heartbeat whose round-trip time is being measured. Only one is measured at a time."""
 
     @property
     def owed(self) -> int:
@@ -118,10 +118,10 @@ class AdaptiveTimeout:
         if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
             self._own.note(now - self.next_beat)
         self.next_beat = turn_after(now, self._interval)
-        self._reckon(now)
+        self._recompute(now)
         return True
 
-    def _reckon(self, now: Tick) -> None:
+    def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats
         own = self._own.expected
         heartbeats.lateness = own

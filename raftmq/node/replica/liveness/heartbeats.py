@@ -57,7 +57,8 @@ class PeerState:
     wall_offset: int | None = None
     """Its wall clock minus this node's monotonic clock at its last heartbeat, or None if unknown."""
     held_version: int = 0
-    """The version of its led set that this node holds. It changes whenever the peer gains or loses a leadership."""
+    """The known version of the set of Raft groups that the peer leads. It changes whenever the peer gains or loses a
+    leadership."""
     held: dict[GroupId, Term] = field(default_factory=dict)
     disputed: dict[GroupId, Term] = field(default_factory=dict)
     acked_last: tuple[int, dict[GroupId, Term]] | None = None
@@ -107,13 +108,16 @@ class NodeHeartbeats:
         self._dead: dict[NodeId, tuple[BootCount, Tick]] = {}
         """Processes that are known to be gone, and since when."""
         self._first_version = 1
-        """The first version of new led sets. A node that is removed and added again must not mistake a new set for an
-        old one."""
+        """The initial version of each set of led Raft groups. A node that is removed and added again must not mistake a
+        new set for an old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
-        """Register `listener` to be called just before a node's heartbeats stop proving that its replicas are reachable
-        (``leader_contact``, ``follower_contact``). It receives the node and the affected Raft groups, or None for all.
-        It is not called for a node that merely goes silent; see ``is_steady``."""
+        """Register `listener` to be called when a peer's heartbeats are about to stop counting as contact for some Raft
+        groups, so that their suspended timers can be restarted.
+
+        It receives the node and the affected Raft groups, or None for all (see ``leader_contact`` and
+        ``follower_contact``). It is not called for a node that merely goes silent; see ``is_steady``.
+        """
         self._shaken = listener
 
     def set_disk(self, level: DiskLevel) -> None:
@@ -181,8 +185,9 @@ class NodeHeartbeats:
         )
 
     def defer_ack(self, sender: PeerInfo, beat: NodeHeartbeat, ack: NodeHeartbeatAck) -> bool:
-        """Return whether `ack`, the response to `beat`, can wait for this node's next heartbeat to `sender` because it
-        repeats the previous one. This halves the messages between idle nodes. If False, send it now.
+        """Return whether the heartbeat acknowledgement `ack` can be piggybacked on this node's next heartbeat to
+        `sender`, which it can if it repeats the previous one. This halves the messages between idle nodes. If False,
+        send it now.
 
         A leader relies on an acknowledgement from the moment it arrives. A deferred one is built when it is sent
         (``deferred_ack``), and only if a heartbeat has arrived since the last one was sent. So it is as current as an
@@ -208,7 +213,9 @@ class NodeHeartbeats:
         return ack
 
     def on_ack(self, sender: PeerInfo, ack: NodeHeartbeatAck, now: Tick) -> list[tuple[GroupId, Term]]:
-        """Process an acknowledgement, and return (group, higher term) for each leadership that it ends."""
+        """Process a peer's heartbeat acknowledgement. Return (group, term) for each Raft group in which the peer knows
+        a higher term, so that this node must step down.
+        """
         peer = self._peers.get(sender.node)
         if peer is None or ack.led_version > peer.led.version:
             return []
@@ -264,7 +271,9 @@ class NodeHeartbeats:
         self._dead.pop(node, None)
 
     def is_dead(self, member: ReplicaId) -> bool:
-        """Return whether the process that held this replica is known to be dead, or its node now has another store."""
+        """Return whether the replica `member` is known to be gone: its node's process has died, or the node now runs on
+        another data directory.
+        """
         node, store = member
         return node in self._dead or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
 
@@ -319,8 +328,9 @@ class NodeHeartbeats:
     # -- queries -----------------------------------------------------------------------------------------------------
 
     def last_contact(self, replica: Replica, member: ReplicaId) -> Tick:
-        """Return when heartbeats last confirmed that `member` follows the local `replica` or, if the local replica is a
-        follower, that `member` leads it."""
+        """Return when heartbeats between nodes last confirmed contact between the local `replica` and `member`, which
+        is its follower or its leader.
+        """
         contact = self.follower_contact if replica.is_leader else self.leader_contact
         return contact(replica.id, replica.node.term, member)
 
@@ -406,7 +416,8 @@ class ReplicaTimers:
         self._heap: list[tuple[Tick, GroupId]] = []
         self._scheduled: dict[GroupId, Tick] = {}
         self._resting: dict[NodeId, set[GroupId]] = {}
-        """The resting groups, by the node that they rest on. It may still contain groups that were scheduled since."""
+        """The groups with suspended timers, by the node that they rely on. It may still contain groups that were
+        scheduled since."""
         heartbeats.on_less_contact(self.wake)
 
     def reschedule(self, replica: Replica) -> None:
@@ -483,9 +494,12 @@ class ReplicaTimers:
                 self.wake(node)
 
     def _heard_since(self, now: Tick) -> Tick:
-        """Return the cutoff time for silent peers: idle Raft groups keep their election timers suspended only while the
-        peers that they rely on were heard after it. The allowed silence plus one heartbeat interval must be less than
-        the shortest current election timeout of any group."""
+        """Return the time since which a peer must have been heard from for idle Raft groups to keep their election
+        timers suspended.
+
+        The allowed silence plus one heartbeat interval must be less than the shortest current election timeout of any
+        group.
+        """
         return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
     def _rests(self, replica: Replica, since: Tick) -> bool:

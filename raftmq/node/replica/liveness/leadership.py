@@ -42,7 +42,9 @@ class Barriers:
         self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
 
     def barrier(self, replica: Replica, now: Tick, done: Callable[[bool], None]) -> None:
-        """Request a read barrier. The caller must schedule the group for the next round."""
+        """Start a linearizable read. ``done`` is called with True once it may be served, or with False if this replica
+        does not lead. The caller must schedule the Raft group for processing.
+        """
         number = next(self._numbers)
         self._asked[number] = (replica.id, done)
         try:
@@ -335,7 +337,9 @@ class ElectionLimiter:
         self._stand([group_id], now)
 
     def leave_to(self, group_id: GroupId, first: ReplicaId) -> None:
-        """Register a new Raft group in which another replica, `first`, should campaign first."""
+        """Register a new Raft group whose preferred leader is another replica, `first`, so that the local replica
+        delays its own election.
+        """
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def entered(self, replica: Replica) -> None:
@@ -364,7 +368,7 @@ class ElectionLimiter:
             return True
         if self._lets_go_first(replica.id, now):
             return False
-        if not self._has_place(now):
+        if not self._has_free_slot(now):
             self._waiting.setdefault(replica.id, replica.node.term)
             return False
         self._waiting.pop(replica.id, None)
@@ -375,14 +379,16 @@ class ElectionLimiter:
         """Start elections in the Raft groups that were waiting for an election slot, while slots are free, unless
         another replica has already started one. Returns these groups."""
         held: list[GroupId] = []
-        while self._waiting and self._has_place(now):
+        while self._waiting and self._has_free_slot(now):
             group_id = next(iter(self._waiting))
             if self._is_open(group_id, self._waiting.pop(group_id)):
                 held += self._stand([group_id], now)
         return held
 
     def ask_again(self, now: Tick) -> list[GroupId]:
-        """Campaign again in new groups that have had no election yet. To be called at every heartbeat."""
+        """Retry the first election of the new Raft groups that this node should lead and that have had none yet. Call
+        this at every heartbeat.
+        """
         asking = [group_id for group_id in self._new if group_id not in self._waiting]
         for group_id in asking:
             self._new[group_id] -= 1
@@ -395,7 +401,7 @@ class ElectionLimiter:
             self._hosted[group_id].node.campaign(now)
         return group_ids
 
-    def _has_place(self, now: Tick) -> bool:
+    def _has_free_slot(self, now: Tick) -> bool:
         if len(self._standing) >= self._places and self._cleared != now:
             self._cleared = now
             self._clear(now)
@@ -432,7 +438,7 @@ class ElectionLimiter:
         """Reclaim the slots of elections that have finished or timed out."""
         timeout, late = self._timeout(), False
         for group_id, since in list(self._standing.items()):
-            if not _stands(self._hosted[group_id]):
+            if not _is_campaigning(self._hosted[group_id]):
                 self._places = min(PLACES, self._places + 1)
             elif now - since >= timeout:
                 late = True
@@ -443,7 +449,7 @@ class ElectionLimiter:
             self._places = max(PLACES_MIN, self._places // 2)
 
 
-def _stands(replica: Replica) -> bool:
+def _is_campaigning(replica: Replica) -> bool:
     """Return whether the replica is still campaigning. A new leader counts until a majority has heard from it."""
     role = replica.node.role
     return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not replica.can_serve())

@@ -66,9 +66,12 @@ class LedGroups:
 def differences(
     led: LedSet, held: Mapping[GroupId, Term], held_version: int
 ) -> tuple[list[tuple[GroupId, Term]], list[GroupId]] | None:
-    """Compare a peer's update `led` of the Raft groups that it leads with the previously known set `held`. Return the
-    new (group, term) pairs and the groups whose known leadership has ended. Return None if the update is a delta that
-    does not apply to `held_version`."""
+    """Return the leaderships that a peer has gained, as (group, term) pairs, and the Raft groups whose leadership it
+    has lost.
+
+    `led` is the peer's update, and `held` is the previously known set of groups that it leads. Return None if the
+    update is a delta that does not apply to `held_version`.
+    """
     if led.since and not led.since <= held_version <= led.version:
         return None
     new = [(group, term) for group, term in sorted(led.terms.items()) if term not in (_LEFT, held.get(group))]

@@ -17,7 +17,9 @@ request and its first entry."""
 
 
 class EarlyMessages:
-    """Holds first-term messages for groups whose id is higher than that of any group created on this node."""
+    """Buffers Raft messages that arrive before this node has created its replica of a new Raft group. Only messages of
+    the first term are kept, for group ids above any created here.
+    """
 
     def __init__(self) -> None:
         self._newest = CONTROLLER_GROUP

@@ -61,16 +61,19 @@ class Sweeper:
         self._aged: QueueGroup | None = None
         """The state that the next two fields refer to. A seek replaces the state."""
         self._oldest_ms = 0
-        """No record that has yet to expire for its age was appended before this."""
+        """A lower bound on the append time of the records that can still expire by age."""
         self._swept = (0, 0)
-        """A wall stamp and an offset. All records before that offset that were appended by then have been expired."""
+        """A wall-clock time and an offset. All records before that offset that were appended by then have been
+        expired."""
 
     # -- for calls ---------------------------------------------------------------------------------------------------
 
     def urgent_below(self, state: QueueGroup) -> int:
-        """Return the offset below which records must be added to the queue group's delivery state (enqueued) before any
-        message is leased. This is needed if one of them has a priority or the group may be over its backlog limit.
-        Return 0 if there is no need, or if the delivery state is full.
+        """Return the offset up to which the queue group must load records into its delivery state (enqueue them) before
+        it leases any message.
+
+        This is needed if one of them has a priority or the group may be over its backlog limit. Return 0 if there is no
+        need, or if the delivery state is full.
         """
         leader = self._leader
         is_over = self._limits_values or self._kept(state) is not None
@@ -93,7 +96,9 @@ class Sweeper:
             self._leader.submit(op, self._note_overflow)
 
     async def catch_up(self) -> None:
-        """Apply everything that is due so that the group's counts are current, for at most CATCH_UP_MS."""
+        """Process the queue group's pending expiries and overflow drops, so that its message counts are current. Give
+        up after CATCH_UP_MS.
+        """
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(CATCH_UP_MS / 1000):
                 if self._group.state is None:
@@ -138,7 +143,7 @@ class Sweeper:
         elif self._group.is_watched:
             moments = ((state.next_tick(), tick), (state.next_wall(), wall_ms))
             wait = min((at - now for at, now in moments if at is not None), default=inf)
-            if ttl_ms and _first_mortal(state) < self._leader.next_offset:
+            if ttl_ms and _first_expirable(state) < self._leader.next_offset:
                 wait = min(wait, self._oldest(state) + ttl_ms + GRACE_MS - wall_ms)
             if ttl_ms and (due_ms := state.aging.next_time()) is not None:
                 wait = min(wait, due_ms + ttl_ms + GRACE_MS - wall_ms)
@@ -157,7 +162,7 @@ class Sweeper:
             async with asyncio.timeout(ROUND_TIMEOUT_MS / 1000):
                 await self._round(grace_ms, self._wanted_below)
         except TimeoutError:
-            pass  # the next round goes on
+            pass  # the next sweep continues
         except RaftmqError as error:
             self._has_failed = True
             self._group.fail_if_refused(error)
@@ -198,8 +203,9 @@ class Sweeper:
 
     @property
     def _limits_values(self) -> bool:
-        """Whether the queue group has an exactly enforced limit on the total size of its values. Sizes are known only
-        once records are enqueued."""
+        """Whether the queue group drops records as soon as the total size of their values exceeds a limit. A record's
+        size is known only once it is in the group's delivery state.
+        """
         settings = self._group.record.settings
         return bool(settings.max_value_bytes) and settings.drops_exactly
 
@@ -214,8 +220,9 @@ class Sweeper:
         return kept is None or known - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
-        """Return the removal operation that enforces a limit on the total size of values. Records that the group cannot
-        enqueue are assumed to be as large as the others."""
+        """Return the operation that drops records to keep the total size of the queue group's values within its limit.
+        Records that do not fit in the group's delivery state are assumed to be of average size.
+        """
         settings, leader = self._group.record.settings, self._leader
         unseen = 0 if has_room(state) else leader.extents.hidden.visible(state.frontier, leader.next_offset)
         known = state.ready + len(state.waiting)
@@ -226,8 +233,9 @@ class Sweeper:
         return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), keep, keep_bytes)
 
     def _kept(self, state: QueueGroup) -> int | None:
-        """Return how many unleased records the queue group may keep under a backlog limit that is enforced exactly,
-        without headroom. Return None if it has no such limit or does not exceed it."""
+        """Return how many unleased records the queue group may keep if it is over its backlog limit and drops only the
+        excess. Otherwise return None.
+        """
         record, leader = self._group.record, self._leader
         if not record.settings.drops_exactly or self._limits_values:
             return None
@@ -235,9 +243,12 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Return the operation that drops the records before offset `horizon` that exceed the queue group's backlog
-        limit, or None. Records that are not yet in the group's delivery state count only if it has no capacity to add
-        them, because some may not be messages."""
+        """Return the operation that drops the queue group's excess records before offset `horizon`, or None if it is
+        within its backlog limit.
+
+        Records that are not yet in the group's delivery state count only if it has no capacity to add them, because
+        some may not be messages.
+        """
         arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         if self._limits_values:
             op = self._values_op(state, horizon)
@@ -272,7 +283,7 @@ class Sweeper:
         ttl_ms = self._group.record.settings.message_ttl_ms
         if not ttl_ms or wall_ms < self._oldest(state) + ttl_ms:
             return False
-        return (wall_ms - ttl_ms > self._swept[0] or end > self._swept[1]) and _first_mortal(state) < end
+        return (wall_ms - ttl_ms > self._swept[0] or end > self._swept[1]) and _first_expirable(state) < end
 
     def _has_aged(self, state: QueueGroup, wall_ms: int) -> bool:
         """Return whether a scheduled record exceeded the maximum age at `wall_ms` and has not been removed."""
@@ -280,8 +291,9 @@ class Sweeper:
         return bool(ttl_ms) and due_ms is not None and due_ms + ttl_ms <= wall_ms
 
     def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
-        """Return the operation that expires the records before `below`, and the scheduled ones that exceeded the
-        maximum age at `wall_ms`."""
+        """Return the operation that expires the records before offset `below`, and the scheduled records that have been
+        due for longer than the message TTL at `wall_ms`.
+        """
         ttl_ms = self._group.record.settings.message_ttl_ms
         due_by_ms = max(0, wall_ms - ttl_ms) if ttl_ms and state.settings.rules >= DUE_RULES else 0
         return Sweep(self._group.queue, Cause.EXPIRED, Offset(below), due_by_ms=due_by_ms)
@@ -291,12 +303,12 @@ class Sweeper:
         group, leader, state = self._group, self._leader, self._group.state
         if state is None or not self._may_be_too_old(state, wall_ms, end):
             return None
-        first, until_ms = _first_mortal(state), wall_ms - group.record.settings.message_ttl_ms
+        first, until_ms = _first_expirable(state), wall_ms - group.record.settings.message_ttl_ms
         batch = await leader.records.attempt(Offset(first))
         if isinstance(batch, RaftmqError):
             if first >= leader.machine.log_start_offset:
                 raise NotReady(f"the age of the record at offset {first} cannot be read: {batch.message}")
-            return await self._expire(wall_ms, end) if _first_mortal(state) > first else None  # it was trimmed
+            return await self._expire(wall_ms, end) if _first_expirable(state) > first else None  # it was trimmed
         if batch.wall_ms <= until_ms:
             below = max(first + 1, min(end, await self._first_since(first, until_ms + 1)))
             while group.state is state and state.expired_below < below:
@@ -322,6 +334,6 @@ class Sweeper:
         return found
 
 
-def _first_mortal(state: QueueGroup) -> int:
+def _first_expirable(state: QueueGroup) -> int:
     """Return the offset of the queue group's first unfinished record that can still expire by age."""
     return next(state.open.offsets(state.expired_below), state.frontier)

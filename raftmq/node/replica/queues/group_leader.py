@@ -122,15 +122,18 @@ class QueueGroupLeader:
 
     @property
     def is_watched(self) -> bool:
-        """Whether timed events must be applied promptly instead of within a second, because a client may be waiting."""
+        """Whether the queue group's timers, such as message expiry, need precise handling even without a waiting
+        receive call, because a client may observe their effect. Otherwise they are handled within a second.
+        """
         settings = self.record.settings
         is_timed = bool(settings.message_ttl_ms) or self.reads_ahead or settings.drops_exactly
         return is_timed or settings.has_dead_letters or settings.single_active_worker
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether records are added to the queue group's delivery state as they arrive, so that they are dead-lettered
-        on time or the backlog count stays accurate."""
+        """Whether the queue group loads new records into its delivery state without waiting for a receive call. It does
+        so to dead-letter expired records on time, or to keep its backlog count accurate.
+        """
         settings = self.record.settings
         return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
@@ -194,7 +197,9 @@ class QueueGroupLeader:
 
     @property
     def ready(self) -> int:
-        """Number of messages that are ready or not yet seen by the group."""
+        """Number of messages that are ready for delivery, including those that the queue group has not read from the
+        log yet.
+        """
         state, hidden = self.state, self.leader.extents.hidden
         return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
@@ -210,8 +215,9 @@ class QueueGroupLeader:
         self.leader.wake()
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
-        """Settle and receive in one log entry if there are messages, by proposing both in the same pass. If settling
-        fails, the receive releases the messages that it was about to get."""
+        """Settle messages and receive new ones in one call, sharing one log entry if messages are ready. If settling
+        fails, the newly leased messages are released.
+        """
         settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
         try:
             return await asyncio.gather(settling, receiving)
@@ -292,9 +298,9 @@ class QueueGroupLeader:
         return deliveries
 
     def _cached_deliveries(self, granted: Granted, max_bytes: int) -> list[Delivery] | None:
-        """Build the deliveries of a lease on a fast path with no Python code per message, or return None if it does not
-        apply. It applies to the first delivery of consecutive records that are in the cache and fit within
-        `max_bytes`."""
+        """Build a lease's deliveries from the record cache, as a fast path with no Python code per message. Return None
+        unless they are first deliveries of consecutive cached records that fit within `max_bytes`.
+        """
         offsets = granted.offsets
         if not offsets or granted.again or offsets != list(range(offsets[0], offsets[0] + len(offsets))):
             return None
@@ -377,7 +383,9 @@ class QueueGroupLeader:
         return answer
 
     async def processed(self, keys: Sequence[bytes], timeout_ms: int) -> list[tuple[int, Processed]]:
-        """Return the positions and records of the `keys` that were processed. The read is linearizable."""
+        """Look up which of the idempotency `keys` are marked as processed, and return the position in `keys` and the
+        stored details of each. The read is linearizable.
+        """
         await self.leader.partitions.barrier(self.leader.partition, timeout_ms)
         state = self.state
         if state is None:
@@ -456,13 +464,17 @@ class QueueGroupLeader:
         return self._line is None or self._line.serves(call.request.worker)
 
     def _served(self) -> PendingReceives:
-        """Return the pending calls that may get messages."""
+        """Return the waiting receive calls that are eligible for messages: all of them, or only the active worker's in
+        a single-active-worker group.
+        """
         return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
-        """Lease ready messages to the pending receive calls. The messages are divided among the calls, because the
-        first would otherwise take all. A single call gets whatever is ready when its lease request is applied. Records
-        below offset `urgent` must be enqueued first (see ``Sweeper.urgent_below``)."""
+        """Divide the ready messages among the waiting receive calls, and propose a lease for each call.
+
+        Without the division, the first call would take all messages. A single call gets whatever is ready when its
+        lease request is applied. Records below offset `urgent` must be enqueued first (see ``Sweeper.urgent_below``).
+        """
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
@@ -507,7 +519,9 @@ class QueueGroupLeader:
         return is_open and self._is_served(call) and _is_patient(call)
 
     def _report_parked(self, state: QueueGroup) -> None:
-        """Report that there are dead letters to send, once each time more records are parked."""
+        """Notify the dead-letter routing that this queue group has messages for its dead-letter topic. This happens
+        once whenever more messages are dead-lettered (parked) or the settings change.
+        """
         told = state.counters[QueueCounter.PARKED], self.record.version
         if told != self._told:
             self._told = told
@@ -552,7 +566,9 @@ class QueueGroupLeader:
             _fail(call, error.copy())
 
     def due_in_ms(self) -> int | None:
-        """Return the time until ``serve`` has timed work to do, or None if it has none."""
+        """Return the milliseconds until the queue group's next timer, such as a message becoming deliverable or
+        expiring, or None if it has none.
+        """
         state = self.state
         if state is None:
             return None
@@ -593,9 +609,11 @@ class QueueGroupLeader:
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
-        """Fail the pending receive calls if `answer` says that a queue operation they need could not be proposed; their
-        clients will retry. Retrying here would be rejected in every pass of the event loop while leadership is being
-        transferred."""
+        """Fail the waiting receive calls if `answer` is an error that shows that an operation they need was not
+        applied. Their clients will retry.
+
+        A retry here would be rejected in every pass of the event loop while leadership is being transferred.
+        """
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
             self.fail_pending(answer)
 

@@ -1,4 +1,5 @@
-"""Ties each lease secret, and so each delivery token, to one queue group of one cluster.
+"""Prevents a delivery token from acknowledging a message in another queue group or cluster, by prefixing the lease
+secret in the token with a hash of both ids.
 
 While a lease exists, its secret proves that a token belongs to it. A group with ``late_acks`` also accepts an
 acknowledgement after the lease and its secret are forgotten, and lease numbers and offsets alone do not identify a
@@ -29,7 +30,9 @@ NO_LEASE = 0
 
 
 class LeaseScope:
-    """Creates and recognises the lease secrets of one queue group in one cluster."""
+    """Creates lease secrets, which prove that a delivery token is genuine, and recognises those of its own queue group
+    and cluster.
+    """
 
     def __init__(self, cluster_id: str, queue: QueueId) -> None:
         self._prefix = blake2b(f"{cluster_id}/{queue}".encode(), digest_size=SCOPE_BYTES).digest()
@@ -38,8 +41,11 @@ class LeaseScope:
         return self._prefix + entropy(SECRET_BYTES - SCOPE_BYTES)
 
     def without_foreign(self, leases: Leases, state: QueueGroup | None) -> Leases:
-        """Return `leases` with NO_LEASE in place of each lease that may belong to another queue group. The request
-        still goes through the log, so a deposed leader cannot answer it from outdated state."""
+        """Return the `leases` of a settle request, with the invalid id NO_LEASE in place of each that may belong to
+        another queue group, so that it is rejected.
+
+        The request still goes through the log, so a deposed leader cannot answer it from outdated state.
+        """
         checked: Leases = {}
         for (lease, secret), positions in leases.items():
             is_own = secret.startswith(self._prefix) or (state is not None and _exists(state, LeaseId(lease), secret))

@@ -41,8 +41,9 @@ def idle_count(state: QueueGroup) -> int:
 
 
 def has_room(state: QueueGroup) -> bool:
-    """Return whether the queue group's delivery state has capacity for more records than receive calls have asked
-    for."""
+    """Return whether the queue group may load more records into its delivery state ahead of demand, without exceeding
+    its limits on unleased and blocked records.
+    """
     return idle_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
 
 
@@ -73,7 +74,9 @@ class Lookahead:
         return max(state.frontier, self._next)
 
     def keep_delay(self) -> None:
-        """Keep the group's delay for the records that are already in the log. Call this before the setting changes."""
+        """Remember the queue group's current delivery delay, so that it still applies to the records already in the
+        log. Call this before the setting changes.
+        """
         group, state = self._group, self._group.state
         pending = [former for former in self._former_delays if state is None or former[0] > state.frontier]
         self._former_delays = [*pending, (group.leader.machine.next_offset, group.record.settings.delay_ms)]
@@ -84,8 +87,9 @@ class Lookahead:
         return next(former, self._group.record.settings.delay_ms)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
-        """Start adding records to the queue group's delivery state if leasing `wanted` messages would leave too few
-        ready, or if records below offset `urgent` have not been added yet."""
+        """Start loading more records into the queue group's delivery state if too few are ready for the `wanted`
+        messages plus a reserve, or if records below offset `urgent` are not loaded yet.
+        """
         missing = wanted + AHEAD - state.ready
         if missing > 0:
             missing += STEP_AHEAD  # otherwise each call would need its own enqueue entry
@@ -96,7 +100,9 @@ class Lookahead:
             self.begin(state, missing)
 
     def begin(self, state: QueueGroup, count: int) -> None:
-        """Start enqueueing about `count` records, if there are any and no enqueue is in flight."""
+        """Start loading about `count` more records into the queue group's delivery state, unless there are none or a
+        load is already in flight.
+        """
         leader = self._group.leader
         if not self.is_busy and state.frontier < leader.next_offset:
             self.is_busy = True
@@ -151,7 +157,9 @@ class Lookahead:
         await ended
 
     async def through(self, offset: Offset, timeout_ms: int) -> None:
-        """Wait until the group has enqueued the visible record at `offset`. Raises DeadlineExceeded."""
+        """Wait until the record at `offset`, which must be visible to consumers, is in the queue group's delivery
+        state. Raises DeadlineExceeded.
+        """
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while (state := self._group.state) is None or state.frontier <= offset:

@@ -88,9 +88,9 @@ class QueueMaintenance:
         self._dropping: dict[tuple[GroupId, QueueId], Term] = {}
         self._holding: dict[GroupId, asyncio.Task[None]] = {}
         self._full: dict[GroupId, tuple[int, Offset | None]] = {}
-        """The held bytes when a record last did not fit, and the offset of that record."""
+        """The bytes kept outside the log when a record last did not fit, and the offset of that record."""
         self._unreadable: dict[GroupId, Offset] = {}
-        """The record that could not be read when it was to be held."""
+        """The record that could not be read when it was to be copied out of the log."""
         replicas.maintenance.hold_before_trim(self.hold)
 
     async def run(self) -> None:
@@ -160,14 +160,15 @@ class QueueMaintenance:
             waits.append(0)
             if queue < topic.known_below:
                 leader.remove_group(queue)
-        waits += self._relieve(partition, topic.groups, extents, leader)
+        waits += self._enforce_backlog_limits(partition, topic.groups, extents, leader)
         self._tick(partition, leader)
         waits += [at - now for at, now in zip(machine.queues.due(), leader.stamp(), strict=True) if at is not None]
         return min(waits, default=None)
 
     def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
-        """Log once that a queue group enqueues no further records, because too many are blocked behind earlier records
-        with the same key."""
+        """Warn once that a queue group has stopped reading new records, because too many are blocked behind earlier
+        records with the same key.
+        """
         key, state = (partition, record.id), machine.queues.groups.get(QueueId(record.id))
         if state is None or len(state.waiting) < WAITING_MAX:
             self._too_many_waiting.discard(key)
@@ -207,7 +208,7 @@ class QueueMaintenance:
 
     # -- overflow ----------------------------------------------------------------------------------------------------
 
-    def _relieve(
+    def _enforce_backlog_limits(
         self, partition: GroupId, records: Sequence[QueueGroupRecord], extents: Extents, leader: QueueLeader
     ) -> list[int]:
         """Start dropping records from queue groups whose backlog exceeds their limit. Return the milliseconds until

@@ -49,9 +49,9 @@ class Peeked:
     reason: str = ""
     error: str = ""
     parked_ms: int = 0
-    """The wall stamp at which it was parked, or 0 if it is not parked."""
+    """The wall-clock time at which it was parked, or 0 if it is not parked."""
     parked_tick: int = 0
-    """The log tick at which it was parked. Unlike the wall stamp, it always advances while there is a leader."""
+    """The log tick at which it was parked. Unlike the wall clock, it always advances while there is a leader."""
     record: types_pb2.Record | None = None
     """The record, or None if it cannot be read. An empty record could be mistaken for what was sent."""
     append_time_ms: int = 0
@@ -164,7 +164,9 @@ async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peek
 
 
 def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
-    """Return up to `most` parked records that are also in the dead-letter topic, without their content."""
+    """Return up to `most` dead letters (parked records) that have already been copied to the dead-letter topic, without
+    their content.
+    """
     state = group.state
     if state is None:
         return []
@@ -189,7 +191,9 @@ async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[P
 
 
 def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> list[int]:
-    """Return up to `most` offsets of records in a state, ascending from `first`. Waiting records count as ready."""
+    """Return the offsets of up to `most` records in the delivery state `state`, ascending from `first`. Records that
+    are blocked behind an earlier one with the same key count as ready.
+    """
     found = group.offsets_in(state, first)
     if state is RecordState.READY:
         found = merge(found, group.offsets_in(RecordState.WAITING, first))
@@ -210,7 +214,7 @@ def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int
     if lease is not None:
         peeked.attempts += 1
         peeked.worker = lease.worker
-        if not lease.producer_id:  # else it ends with a transaction
+        if not lease.producer_id:  # otherwise it ends with a transaction
             peeked.remaining_ms = max(0, lease.deadline - now[0])
     elif state is RecordState.READY:
         peeked.is_waiting = offset in group.waiting

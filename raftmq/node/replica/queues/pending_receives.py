@@ -37,7 +37,7 @@ class PendingReceive:
     horizon: int
     """The partition's readable end offset when the call arrived."""
     wall_ms: int
-    """Its arrival time as the partition's wall stamp."""
+    """Its arrival time on the partition's wall clock."""
     arrived: float
     """Its arrival time on the event loop's clock."""
     is_due: bool = False
@@ -89,7 +89,9 @@ class PendingReceives:
         return call in self._levels.get(call.request.priority, ())
 
     def add(self, call: PendingReceive) -> None:
-        """Add a new receive call. It goes first within its priority if its worker's turn is not over."""
+        """Add a waiting receive call. It goes ahead of the others of its priority if its worker has some of its
+        round-robin share left.
+        """
         if self._turn_left > 0 and call.request.worker == self._turn_worker:
             self.appendleft(call)
         else:
@@ -137,8 +139,9 @@ class PendingReceives:
         self._turn_left -= count
 
     def mark_due(self, call: PendingReceive) -> None:
-        """Mark a receive call's wait as ended. The call may no longer be in this collection, because a lease request
-        for it is in flight."""
+        """Record that a receive call has finished waiting for messages and must be answered. The call may have left
+        this collection already, if its lease request is in flight.
+        """
         call.is_due = True
         if call in self:
             self._due[call] = None
@@ -179,7 +182,7 @@ class ReceiveRetries:
 
     def repeat(self, queue: QueueId, attempt_id: str) -> PendingReceive | None:
         """Return the earlier receive call with this attempt id, so that a retry can take it over. Return None if it is
-        unknown or over.
+        unknown, has failed, or its lease has expired.
 
         If the call has completed, the retry gets the same result, or an empty one if the messages were released since.
         Otherwise the previous caller gets an empty result.
@@ -205,7 +208,9 @@ class ReceiveRetries:
             del self._calls[queue, attempt_id]
 
     def forget_spent(self, queue: QueueId, attempt_id: str, state: QueueGroup | None, log_tick: int) -> None:
-        """Forget the call with this id if it has ended and a retry would get nothing."""
+        """Forget the receive call with this attempt id if it has ended and none of its messages are still leased, so
+        that a retry counts as a new call.
+        """
         known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
         if known is None or known.is_over:
             return

@@ -125,7 +125,9 @@ class QueueLeader:
         self._wait()
 
     def leads(self, replica: Replica) -> bool:
-        """Return whether this object belongs to the current term and state machine of `replica`."""
+        """Return whether this queue leader is still valid: it is not closed, and `replica` has the same term and state
+        machine as when it was created.
+        """
         return not self.is_closed and self.term == replica.node.term and self.machine is replica.machine
 
     # -- groups ------------------------------------------------------------------------------------------------------
@@ -171,7 +173,9 @@ class QueueLeader:
     async def execute_all(
         self, ops: Sequence[QueueOp], timeout_ms: int, enlistment: Enlistment | None = None
     ) -> list[QueueAnswer]:
-        """Return the results of `ops`, or raise one error whose outcome holds for all of them."""
+        """Replicate the queue operations `ops` and return their results. If any fails, raise one error whose outcome,
+        such as NOT_APPLIED or UNKNOWN, describes the call as a whole.
+        """
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if len(ops) == 1:
@@ -185,16 +189,18 @@ class QueueLeader:
         return [answer for answer in answers if not isinstance(answer, BaseException)]
 
     async def pass_time(self, timeout_ms: int) -> None:
-        """Propose an entry that advances the queue's clock, and wait until it is applied. Raises the same errors as
-        ``execute_all``."""
+        """Append an entry that only records the current time, so that the queue's due timers fire, and wait until it is
+        applied. Raises NotLeader, LeadershipLost, Overloaded or DeadlineExceeded.
+        """
         await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
         self.wake()
 
     # -- exclusive appends -------------------------------------------------------------------------------------------
 
     async def append_when_idle(self, append: Callable[[], None], deadline: Tick) -> None:
-        """Call ``append`` while no entry is in flight, and propagate its errors. Raises DeadlineExceeded or NotLeader
-        if ``append`` was never called."""
+        """Wait until no queue operations are being replicated, then call ``append`` and propagate its errors. Raises
+        DeadlineExceeded or NotLeader if ``append`` was never called.
+        """
         appended: asyncio.Future[None] = self._loop.create_future()
 
         def on_idle(error: RaftmqError | None) -> None:
@@ -344,7 +350,9 @@ class QueueLeader:
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     def _wait(self) -> None:
-        """Arrange to wake up for new records or the next timer. The end of the leadership is noticed the same way."""
+        """Schedule a wake-up for when new records are committed, the next timer of a queue group is due, or the
+        leadership ends.
+        """
         if self._watch is None:
             self._watch = self._barriers.watch(self._replica, self.next_offset, self._on_records)
         if self._timer is not None:
@@ -385,7 +393,7 @@ class QueueLeader:
             group.lookahead.end(_leadership_over())
 
     def end_waits(self) -> None:
-        """End the waiting receive calls of all groups. See ``LocalQueues.end_waits``."""
+        """Make the long-polling receive calls of all queue groups in this partition return now."""
         for group in self._groups.values():
             group.end_waits()
 
@@ -395,8 +403,9 @@ class QueueLeader:
 
     @property
     def next_offset(self) -> Offset:
-        """The offset up to which queue groups may enqueue records. After the start of an open transaction, it is not
-        known yet which records will be committed."""
+        """The last stable offset, up to which queue groups may read. Later records may belong to an open transaction
+        that can still abort.
+        """
         return self.machine.last_stable_offset
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:

@@ -50,17 +50,23 @@ class LocalQueues:
         return self._leaders
 
     async def group(self, partition: GroupId, record: QueueGroupRecord) -> QueueGroupLeader:
-        """Return the leader of a queue group in a partition, once the partition is serving."""
+        """Return the object that serves a queue group's calls in a partition, waiting briefly if this node has only
+        just been elected leader.
+        """
         await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
         return self.leader(partition).group(record)
 
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
-        """Return the number of a group's messages that are ready or unseen, or 0 if this node does not serve it."""
+        """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
+        the log, or 0 if this node does not serve the partition.
+        """
         replica = self._partitions.replicas.led.get(partition)
         return self.leader(partition).group(record).ready if replica is not None and replica.can_serve() else 0
 
     def leader(self, partition: GroupId) -> QueueLeader:
-        """Return the queue leader of a partition that is serving."""
+        """Return the object that serves a partition's queue groups in the current term, creating it if necessary.
+        Raises NotLeader.
+        """
         replica = led(self._partitions.replicas, partition)
         leader = self._leaders.get(partition)
         if leader is None or not leader.leads(replica):

@@ -43,8 +43,9 @@ Read = Callable[[Offset, int], Awaitable[list[BatchRow]]]
 
 
 class SparseRecords(Sequence[types_pb2.Record]):
-    """The records of a mirrored batch with gaps, indexed by offset delta. Gaps read as empty placeholders and take no
-    memory."""
+    """The records of a batch that was mirrored from another cluster and has gaps in its offsets, indexed relative to
+    its base offset. Gaps read as empty placeholders and take no memory.
+    """
 
     def __init__(self, records: Sequence[types_pb2.Record], deltas: Sequence[int], span: int) -> None:
         self.deltas = deltas
@@ -213,7 +214,9 @@ class Records:
             found.append(batch)
             offset, size = batch.next_offset, size + batch.memory
         if not found:
-            raise NotReady("the record cannot be read yet")
+            raise NotReady(
+                "the record is not visible to consumers yet: it is uncommitted or follows an open transaction"
+            )
         return found
 
     def known(self, offset: Offset) -> DecodedBatch | None:
@@ -250,7 +253,9 @@ class Records:
 
 
 def without_messages(row: BatchRow) -> BatchRow:
-    """Return an aborted batch in the form of a transaction marker, so that it has no messages for a queue."""
+    """Return a copy of an aborted batch that has no payload and is flagged as a control batch, so that queue groups
+    skip its offsets.
+    """
     header = types_pb2.BatchHeader.FromString(row.header)
     header.flags |= FLAG_CONTROL
     return replace(row, header=header.SerializeToString(), payload=b"")
@@ -369,7 +374,9 @@ def key_hash(record: types_pb2.Record) -> int:
 
 
 def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
-    """Return the hash of the value that assigns a record to a lane for fair delivery, or 0 if it has none."""
+    """Return the hash of the record's key or header that `fair_by` names, or 0 if it has none. Fair delivery takes
+    turns among these values (lanes).
+    """
     if fair_by == "key":
         return key_hash(record)
     name = fair_by.removeprefix("header:")

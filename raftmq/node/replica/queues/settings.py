@@ -43,7 +43,9 @@ class SettingsContext(NamedTuple):
 
     @property
     def rules(self) -> int:
-        """The newest version of the queue rules that all nodes support. See ``QueueSettings.rules``."""
+        """The newest version of the queue state machine's behaviour that all nodes support. ``QueueSettings.rules``
+        lists the versions.
+        """
         if self.cluster_version >= DUE_TIMES:
             return DUE_RULES
         if self.cluster_version >= FIRST_DELIVERIES:
@@ -52,7 +54,9 @@ class SettingsContext(NamedTuple):
 
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
-    """Return the version tuple (``age``) of the settings that ``settings_of`` would return, without building them."""
+    """Return a version tuple for a queue group's settings, to check cheaply whether a partition's stored copy is
+    outdated. It equals the ``age`` of the result of ``settings_of``.
+    """
     drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
 

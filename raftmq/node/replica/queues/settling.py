@@ -100,9 +100,12 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
 
 
 def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
-    """Replace DUPLICATE in `statuses` with the status that the original settle request got, so that a retry gets the
-    same answer. That is ALREADY_PROCESSED if another message had the same idempotency key, or PARKED or DROPPED if the
-    message had used its last delivery attempt."""
+    """Make a retried settle request get the same answer as the original, by replacing DUPLICATE in `statuses` with the
+    original status.
+
+    That is ALREADY_PROCESSED if another message had the same idempotency key, or PARKED or DROPPED if the message had
+    used its last delivery attempt.
+    """
     may_end = request.kind is SettleKind.RETRY or (
         request.kind is SettleKind.RELEASE and state.settings.deliveries_max and not request.undelivered
     )

@@ -47,8 +47,8 @@ class LogCopies:
         self._bytes_per_s = bytes_per_s
         self._throttled_until = 0.0
         """The loop time until which the reads so far have used up the rate limit."""
-        self._states = _Places("states")
-        self._logs = _Places("logs")
+        self._states = _ConcurrencyLimit("states")
+        self._logs = _ConcurrencyLimit("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         """Yield a snapshot of the state machine, normally without its log, taken after entry `at_least` was applied.
@@ -83,7 +83,7 @@ class LogCopies:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
                 raise NotReady(
-                    f"the log of group {replica.id} lost old entries or was replaced by a snapshot during the read"
+                    f"the log of group {replica.id} was truncated or replaced by a snapshot during the backup read"
                 )
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
@@ -109,7 +109,7 @@ class LogCopies:
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
-        raise NotReady(f"the log of group {group_id} lost old entries or was replaced by a snapshot during the read")
+        raise NotReady(f"the log of group {group_id} was truncated or replaced by a snapshot during the backup read")
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
@@ -138,8 +138,8 @@ class LogCopies:
             raise loss
 
 
-class _Places:
-    """Limits concurrent requests to ``AT_ONCE``."""
+class _ConcurrencyLimit:
+    """Limits the number of concurrent backup reads to ``AT_ONCE``, and rejects further ones with Overloaded."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -159,7 +159,7 @@ class _Places:
 
 
 def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
-    """Raise PreconditionFailed if `row` is the replica of the metadata log and the entry at `index` was truncated.
+    """Raise PreconditionFailed if a backup requests an entry of the cluster metadata log that has already been deleted.
 
     Partitions answer such a read without entries. The backup command of releases before cluster version 13 expects the
     whole metadata log, and would repeat the read forever.

@@ -122,7 +122,9 @@ class IncomingSnapshot:
                 self._head, self._rows = part, []
             case SnapshotSegment(records):
                 if self._segment is None or self._end is not None:
-                    raise CorruptEntry("a snapshot has an unexpected compacted segment")
+                    raise CorruptEntry(
+                        "a snapshot's compacted records are not declared in its header, or follow its log entries"
+                    )
                 return [PutHeld(self.generation, self._segment.take(records))] if records else []
             case SnapshotEntries(entries):
                 if self._segment is not None and self._end is None:
@@ -167,7 +169,7 @@ class IncomingSnapshot:
 
     @property
     def _configured_at(self) -> LogIndex:
-        """The index of the final configuration, or the index before the log start if no entry holds it."""
+        """The index of the snapshot's last membership entry, or the index before its log start if it has none."""
         return LogIndex(self._start - 1) if self._configured is None else self._configured.index
 
     def _append(self, entry: LogEntry) -> None:
@@ -179,7 +181,7 @@ class IncomingSnapshot:
                 f"expected snapshot entries {self.next_index} to {self.meta.index}, but got entry {entry.index}"
             )
         if not chain_follows(chain, entry) or entry.base_offset != offset or entry.term < term:
-            raise CorruptEntry(f"entry {entry.index} does not continue the snapshot's log")
+            raise CorruptEntry(f"entry {entry.index} does not follow from the snapshot's previous log entry")
         if not self._runs or self._runs[-1][0] != entry.term:
             self._runs.append((entry.term, entry.index))
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -201,17 +203,20 @@ class IncomingSnapshot:
         except (AssertionError, ValueError) as error:
             raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
         state = (self.machine.applied_index, self.machine.next_offset)
-        if state != (meta.index, end.next_offset) or not self._begins_right():
+        if state != (meta.index, end.next_offset) or not self._covers_log_start():
             raise CorruptEntry(
                 f"the snapshot's state at (index, offset) {state} does not match its log, which ends "
                 f"at entry {meta.index}"
             )
         self.is_whole = True
 
-    def _begins_right(self) -> bool:
-        """Return whether the snapshot contains every record from the log start offset in its state machine onward. This
-        needs checking because the state may come from a replica that is behind the one that sent the compacted
-        segment."""
+    def _covers_log_start(self) -> bool:
+        """Return whether the snapshot's log and compacted segment hold every record from its state machine's log start
+        offset on.
+
+        This needs checking because the state may come from a replica that is behind the one that sent the compacted
+        segment.
+        """
         machine, segment = self.machine, self.segment
         if segment is None:
             return machine.log_start_offset >= self._anchor.offset
@@ -258,7 +263,8 @@ class SnapshotInstaller:
         self._owner.events.snapshot_ordered(SnapshotFetch(replica.id, leader.node, from_index))
 
     def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
-        """Process one part. Return True if the snapshot is complete or no longer needed.
+        """Verify and write one received part of a snapshot. Return True if the snapshot is complete or no longer
+        needed.
 
         On False, ``written`` is called once the part is written; wait for that before passing the next. Raises
         CorruptEntry if the part is invalid, and then discards the whole snapshot.

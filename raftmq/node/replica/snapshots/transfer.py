@@ -179,8 +179,11 @@ class SnapshotSender:
             yield ending
 
     async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
-        """Capture a snapshot. Under load, applied entries are often not yet durable on this node, so wait for a moment
-        when they are. The compacted segment may have to be kept unchanged (``held``) from then on."""
+        """Capture a snapshot of the local replica, retrying until all of its applied entries are on disk. Under load
+        they often are not.
+
+        The compacted segment may have to be kept unchanged (``held``) from then on.
+        """
         failed: Replica | None = None
         for _ in range(CUT_TRIES):
             group = self._replicas.group(group_id)

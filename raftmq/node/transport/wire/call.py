@@ -171,7 +171,9 @@ class Call:
             self.on_headers(headers)
 
     def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
-        """Take the `data` of a frame, or of a part of one. `size` includes the padding."""
+        """Process the payload of an HTTP/2 DATA frame, or a part of it. `size` is its length for flow control,
+        including padding.
+        """
         self.received_bytes += size
         self._owed += size
         if self._has_read_all or self._owed > CALL_WINDOW:

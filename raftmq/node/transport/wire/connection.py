@@ -201,7 +201,8 @@ class Connection(asyncio.Protocol):
             self.close("the connection was retired")
 
     def use_keepalive(self, send: Callable[[], None]) -> None:
-        """Call `send` instead of sending a PING, and count only ``keepalive_acked`` as an answer.
+        """Replace HTTP/2 PINGs with application-level keepalives, which `send` sends. Only a call of
+        ``keepalive_acked`` then counts as an answer.
 
         A PING reaches only the next hop (RFC 9113, 6.7), so behind an HTTP/2 proxy it says nothing about the node.
         """
@@ -288,7 +289,7 @@ class Connection(asyncio.Protocol):
             length_and_kind, flags, call = HEAD.unpack_from(view)
             length, kind = divmod(length_and_kind, 256)
             if length > FRAME_BYTES_MAX or not (self._has_settings or kind == _Settings.type):
-                raise Violation(f"a frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
+                raise Violation(f"an HTTP/2 frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
             end = HEAD_BYTES + length
             if end > len(view):
                 if kind == DATA and self._headers is None and not flags & PADDED:

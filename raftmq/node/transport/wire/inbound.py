@@ -140,7 +140,7 @@ class Request(InboundCall):
     def on_error(self, error: RaftmqError) -> None:
         if self._task is None:
             self.finish(error)
-        else:  # its first request may have had effects: no status must say otherwise
+        else:  # its first request may have had effects: the status must not claim otherwise
             self.cancel()
             self._task.cancel()
 

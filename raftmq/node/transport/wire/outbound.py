@@ -179,7 +179,9 @@ class OutboundCall(Call):
 
 
 async def ask(connection: OutboundConnection, method: str, request: bytes) -> bytes:
-    """Make a unary call and return its response. Raises the errors of ``OutboundCall`` and its ``answer``."""
+    """Make a unary gRPC call and return its response. Raises ConnectionError or CallRefused if it was not processed,
+    and RaftmqError for any other status than OK.
+    """
     call = OutboundCall(connection, method)
     try:
         call.send(request)

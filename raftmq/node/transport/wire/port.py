@@ -84,7 +84,9 @@ class Port:
             arrival.setblocking(False)
             if self._sockets >= self._connections_max:
                 # Send something first: a silently closed connection counts as proof that this process is dead.
-                _turn_away(arrival, GoAwayFrame(0).serialize() if self._security.answering() is None else _TLS_ALERT)
+                _reject_connection(
+                    arrival, GoAwayFrame(0).serialize() if self._security.answering() is None else _TLS_ALERT
+                )
                 continue
             self._sockets += 1
             self.spawn(self._serve(arrival, f"{host.removeprefix('::ffff:')}:{port}"))
@@ -112,15 +114,15 @@ class Port:
                 await readable(arrival)
                 if arrival.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
                     if not self._security.accepts_both:
-                        raise ConnectionError("plain text is not accepted")
+                        raise ConnectionError("the peer connected in plain text, but this node requires TLS")
                     context = None
         except BaseException:
-            _turn_away(arrival, b"")
+            _reject_connection(arrival, b"")
             raise
         await connection.loop.connect_accepted_socket(lambda: connection, arrival, ssl=context)
 
 
-def _turn_away(arrival: socket.socket, last_words: bytes) -> None:
+def _reject_connection(arrival: socket.socket, last_words: bytes) -> None:
     with arrival, suppress(OSError):
         arrival.send(last_words)
         arrival.recv(65_536)  # closing with unread data would reset the connection
