@@ -433,7 +433,7 @@ class NodeCore(ReplicaEvents):
     def kafka_address(self, node: NodeId) -> tuple[str, int] | None:
         """Return the address at which Kafka clients reach `node`, or None if it has no Kafka listener.
 
-        The address comes from the node's heartbeats. For a node that has not been heard yet, or that runs an older
+        The address comes from the node's heartbeats. For a node that has sent no heartbeat yet, or that runs an older
         release, it comes from this node's configuration file.
         """
         return self.replicas.heartbeats.peer(node).kafka_address or self._config.kafka_address(node)
@@ -654,8 +654,8 @@ class NodeCore(ReplicaEvents):
         return [node for node in self._peers.dialled if not self._links.is_connected(node)]
 
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
-        """Respond to a peer's ``Identify`` call with the identity of this node's cluster, and say whether the sender's
-        disk is registered in that cluster.
+        """Respond to a peer's ``Identify`` handshake. The response names this node's cluster, and says whether the
+        peer's disk is registered in it.
         """
         sender = getattr(request, "from")  # a keyword in Python
         known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))

@@ -50,7 +50,9 @@ class StorageRefused(Exception):
 
 @frozen
 class Anchor:
-    """Describes the entry just before the start of a log. That entry itself may have been removed."""
+    """The term, checksum, offset and timestamps of the entry just before the start of a log. They are kept because that
+    entry itself may have been removed.
+    """
 
     term: Term = Term(0)
     chain: bytes = CHAIN_START
@@ -137,8 +139,10 @@ class PutReplica:
 
 @frozen
 class DropReplica:
-    """A write operation that deletes one stored copy of a replica's data, identified by ``generation``. The replica's
-    metadata is deleted too if it refers to that copy."""
+    """A write operation that deletes a replica's data. A disk can hold several copies of a replica, for example while
+    it installs a snapshot, and ``generation`` selects one. The replica's metadata is deleted too if it refers to that
+    copy.
+    """
 
     group: GroupId
     generation: Generation
@@ -156,8 +160,9 @@ class PutState:
 
 @frozen
 class PutHeld:
-    """Write rows of a replica's compacted segment, by key. A value of ``None`` removes the row. ``records.segment``
-    defines the rows."""
+    """A write operation that stores rows of a replica's compacted segment, which holds the records that survived log
+    compaction. A value of ``None`` removes the row. ``records.segment`` defines the rows.
+    """
 
     generation: Generation
     rows: tuple[tuple[bytes, bytes | None], ...]
@@ -210,8 +215,8 @@ class BatchRow:
 
 @frozen
 class LostTail:
-    """Records that this disk once lost synced writes, which may have included replica metadata. The record is
-    permanent, whereas a replica is marked as suspect only for a while.
+    """A permanent record that this disk once lost synced writes, so it may have forgotten whole replicas and their Raft
+    votes. The ``suspect`` flag of a single replica, by contrast, is temporary.
 
     If a Raft group with an id up to ``group`` has no replica on this disk, a lost replica may have voted in it. A new
     replica of that group must therefore be created as suspect, in ``term``.
@@ -223,8 +228,9 @@ class LostTail:
 
 @frozen
 class StoreIdentity:
-    """Identifies a node's disk. ``suspect`` means that synced writes were found missing when the disk was opened *this*
-    time."""
+    """The id and boot count of a node's disk. ``suspect`` means that synced writes were found missing when this process
+    opened the disk.
+    """
 
     store_id: StoreId
     boot_count: BootCount
@@ -252,8 +258,9 @@ class Store(Protocol):
         """
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
-        """Yield log entries from `first` on, with empty payloads. Checks that they are contiguous, that their CRCs are
-        right and that the hash chain is unbroken."""
+        """Yield log entries from index `first` on, without their payloads. Checks that they are contiguous, and
+        verifies each entry's CRC and the running checksum that links it to the previous entry.
+        """
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         """Return the entries `first` to `last` with payloads, checked. If they exceed `max_bytes`, return fewer
@@ -270,9 +277,10 @@ class Store(Protocol):
         """Yield the stored keys and values of one kind of state machine state, sorted by key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the stored keys and values of a replica's compacted segment in the key range [`begin`, `end`), sorted
-        by key. They reflect the time of the call, except that rows after a long run of deleted rows may be read
-        later."""
+        """Yield the rows of a replica's compacted segment (the records that survived log compaction) in the key range
+        [`begin`, `end`), sorted by key. They reflect the time of the call, except that rows after a long run of deleted
+        rows may be read later.
+        """
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys in the compacted segment, or None for a missing key."""
@@ -289,15 +297,15 @@ class Store(Protocol):
         """Make every write before this call durable. Releases the GIL. Raises StorageError."""
 
     def settle(self) -> None:
-        """Sync the sync checkpoint, the file that records how far the last ``sync`` got. The next ``sync`` does this
-        too, so callers use this method only after about 50 ms without writes. The same threading rules apply as for
-        ``sync``. Raises StorageError."""
+        """Flush to disk the checkpoint file that records the position of the last ``sync``, which is used to detect
+        lost writes. The next ``sync`` does this too, so call this only after about 50 ms without writes. Like ``sync``,
+        it must be called by one thread at a time. Raises StorageError.
+        """
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
-        """Mark every replica as possibly having lost writes (suspect), because this disk has lost votes or
-        acknowledgements that it gave in some Raft group in terms up to `term`. The replicas get a higher term than
-        `term`, and the next boot count is higher than `boot_count`. These changes and `ops` are durable when the method
-        returns.
+        """Mark every replica as suspect, which means that it may have lost writes. Use this when the disk has forgotten
+        Raft votes or acknowledgements in terms up to `term`. The replicas move to a term above `term`, and the next
+        boot count will exceed `boot_count`. These changes and `ops` are durable when the method returns.
 
         Call this before any other write, and reopen the store afterwards. Raises StorageError.
         """
@@ -311,12 +319,13 @@ class Store(Protocol):
 
 @frozen
 class SnapshotHead:
-    """The first part of a snapshot. The compacted segment follows, then the entries from ``first_index`` to
-    ``meta.index``, then the state at ``meta.index``, then ``SnapshotEnd``."""
+    """The header of a snapshot stream. It is followed by the records that survived log compaction, the log entries from
+    ``first_index`` to ``meta.index``, the state machine's state at ``meta.index``, and ``SnapshotEnd``.
+    """
 
     meta: SnapshotMeta
     chain: bytes
-    """The hash chain over every entry up to ``meta.index``."""
+    """The running checksum of all log entries up to ``meta.index``."""
     raft_start: LogIndex
     """The index of the first entry in the sender's log, which follows ``anchor``."""
     anchor: Anchor
@@ -328,9 +337,10 @@ class SnapshotHead:
 
 @frozen
 class SnapshotSegment:
-    """A snapshot part with records of the compacted segment, in offset order. These parts precede the log entries, and
-    are sent only if the snapshot begins at the start of the log (``first_index`` equals ``raft_start`` in its
-    ``SnapshotHead``)."""
+    """A snapshot part with records that survived log compaction, in offset order. These parts precede the log entries,
+    and are sent only if the snapshot begins at the start of the log (``first_index`` equals ``raft_start`` in its
+    ``SnapshotHead``).
+    """
 
     records: tuple[tuple[Offset, bytes], ...]
     """Pairs of an offset and the record's stored value."""
@@ -383,7 +393,9 @@ class DiskLevel(IntEnum):
 
 @frozen
 class LedSet:
-    """The Raft groups that a heartbeat's sender leads and of which its receiver has a replica, with their terms."""
+    """The part of a node heartbeat that lists, with their terms, the Raft groups that the sender leads and the receiver
+    replicates.
+    """
 
     version: int
     terms: dict[GroupId, Term]
@@ -397,14 +409,15 @@ ListenerAddresses = tuple[tuple[str, str, int], ...]
 
 @frozen
 class NodeHeartbeat:
-    """One heartbeat from a node to a peer that covers all their Raft groups. ``led`` lists the groups that the sender
-    leads, and is None if the receiver has already acknowledged ``led_version``."""
+    """A single heartbeat for all Raft groups that two nodes share. ``led`` lists the groups that the sender leads, and
+    is None if the receiver has already acknowledged version ``led_version`` of that list.
+    """
 
     sequence: int
     led_version: int
     led: LedSet | None
     disk: DiskLevel = DiskLevel.AMPLE
-    """The disk level of the sender."""
+    """How much free disk space the sender has."""
     wall_ms: int = 0
     """The sender's wall clock, or 0 if it was not sent."""
     is_leaving: bool = False
@@ -429,7 +442,7 @@ class NodeHeartbeatAck:
     led_version: int
     disputed: dict[GroupId, Term]
     takes_changes: bool = True
-    """Whether the node understands deltas. Older versions understand only whole led sets."""
+    """Whether the node understands deltas. Older versions understand only a complete ``LedSet``."""
 
 
 @frozen
@@ -455,8 +468,7 @@ class GroupMessage:
 
 @frozen
 class Frame:
-    """One batch of the heartbeats and Raft messages that a node sends to another node in one round. Heartbeats and
-    votes precede appends."""
+    """A batch of heartbeats and Raft messages that one node sends to another. Heartbeats and votes precede appends."""
 
     heartbeat: NodeHeartbeat | None = None
     heartbeat_ack: NodeHeartbeatAck | None = None
@@ -504,8 +516,8 @@ class Transport(Protocol):
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None: ...
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """Return whether the send queue to `node` can take more log entries after another `more` bytes are queued, and
-        still stay well below its limit. This is always true for a peer that is not connected.
+        """Return whether the send queue to `node` would still be well below its limit with `more` additional bytes, so
+        that further log entries may be sent. This is always true for a peer that is not connected.
         """
 
 

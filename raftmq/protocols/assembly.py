@@ -55,7 +55,9 @@ class FrontEnds:
 
     @property
     def by_key(self) -> dict[str, FrontEnd]:
-        """The front ends that accept clients on this node, by the configuration key of their ports."""
+        """The front ends that accept clients on this node, keyed by the name of their port setting, such as
+        "kafka_port".
+        """
         pairs = (("kafka_port", self.kafka), ("amqp_port", self.amqp), ("sqs_port", self.sqs))
         return {key: front_end for key, front_end in pairs if front_end and self._config.entry.has_port(key)}
 

@@ -47,7 +47,9 @@ class Peer:
 
 
 def peer_of(transport: asyncio.BaseTransport) -> Peer:
-    """Identify the client, also if a port that accepts both TLS and plain text has relayed the connection."""
+    """Return the client's address and certificate identity. If a port that accepts both TLS and plain text has relayed
+    the connection, this is the address of the original client.
+    """
     host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
     tls = transport.get_extra_info("ssl_object")
     profile = current_listener.get()
@@ -151,7 +153,7 @@ class FrontEnd(ABC):
 
     @abstractmethod
     def accept(self) -> asyncio.BaseProtocol:
-        """Return the protocol of a new connection, which must register itself in `connections`."""
+        """Return the asyncio protocol for a new connection. The protocol must register itself in `connections`."""
 
     @abstractmethod
     async def close(self, grace_s: float) -> None:

@@ -9,7 +9,7 @@ KEYS_MAX = 1_000
 
 
 class LogLimiter:
-    """Allows one event per key every `INTERVAL_S`, and remembers up to `KEYS_MAX` keys."""
+    """Rate-limits log events to one per key every `INTERVAL_S` seconds. It tracks at most `KEYS_MAX` keys."""
 
     def __init__(self) -> None:
         self._logged_at: dict[tuple[str, ...], float] = {}

@@ -19,7 +19,7 @@ def parse_plain(message: bytes) -> tuple[bytes, bytes]:
     fields = message.split(b"\0")
     if len(fields) != 3 or fields[0] not in (b"", fields[1]):
         raise Unauthenticated(
-            "a SASL PLAIN message must have a user name and a password, each after a NUL byte, and no other identity"
+            "a SASL PLAIN message must be '[authzid] NUL user NUL password', and any authzid must equal the user"
         )
     return fields[1], fields[2]
 

@@ -92,7 +92,8 @@ CLIENT_GRACE_S = 2.0
 
 
 class Node:
-    """One running broker node. It also receives peer traffic, because the peer listener starts before the `NodeCore`.
+    """One running broker node, with its disk, listeners and `NodeCore`. It receives peer traffic on behalf of the core,
+    because the peer listener starts before the core exists.
 
     ``failed`` is set when the disk fails, or when the Raft processing loop or a background task breaks an invariant.
     The process must then end at once.
@@ -172,7 +173,9 @@ class Node:
         _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
 
     def _load_definitions(self) -> Callable[[NodeCore, CallCounts], Coroutine[Any, Any, None]] | None:
-        """Read the definitions file, if there is one, and return the function that applies it. Raises ConfigError."""
+        """Read the definitions file, which declares resources to create at startup, and return the function that
+        applies it. Return None if there is no file to apply. Raises ConfigError.
+        """
         if (file := self._config.cluster.definitions) is None or self._config.parent:
             return None
         from raftmq.server.definitions.rabbitmq_resources import load_any_format
@@ -376,8 +379,9 @@ class Node:
             self.failed.set_result(error)
 
     def _upkeep_ended(self, upkeep: asyncio.Task[None]) -> None:
-        """Stop the node if a background task has ended. Otherwise it would serve clients, but never register, balance
-        or expire anything again."""
+        """Stop the node if one of its background tasks has ended unexpectedly. Otherwise it would keep serving clients
+        without doing maintenance such as registration, leader balancing and expiry.
+        """
         if not self._observed.is_stopping:
             error = None if upkeep.cancelled() else upkeep.exception()
             self._failed(error or RuntimeError("a background task of this node ended unexpectedly"))
@@ -480,7 +484,7 @@ async def _serve(node: Node, sink: LogSink) -> int:
     try:
         if starting.done():
             starting.result()
-            _spare_the_collector()
+            _tune_garbage_collector()
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if node.failed.done():
             _end_failed(node.failed.result(), sink)
@@ -496,7 +500,7 @@ async def _serve(node: Node, sink: LogSink) -> int:
     return 0
 
 
-def _spare_the_collector() -> None:
+def _tune_garbage_collector() -> None:
     """Tune Python's garbage collector to run less often, because with many partitions a collection takes tens of
     milliseconds. Objects that exist by now are permanent and need not be checked again, and handling records creates no
     reference cycles."""
@@ -533,7 +537,7 @@ def _after(failure: BaseException) -> int:
     return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
 
 
-def _may_pass(error: Exception) -> bool:
+def _may_be_temporary(error: Exception) -> bool:
     """Return whether a startup error may be temporary: the host's name or address does not exist yet, the previous
     process still holds the ports, or the other nodes are about to be restarted with TLS."""
     passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
@@ -558,7 +562,7 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
             return process.run_until_stopped(sink)
         except (StorageRefused, CertificateError, ConfigError, CutOff, OSError) as error:
             reason = f"node {node_id} cannot start: {error}"
-            status = EXIT_NOT_YET if _may_pass(error) else EXIT_REFUSED
+            status = EXIT_NOT_YET if _may_be_temporary(error) else EXIT_REFUSED
         except (StorageError, StorageExhausted) as failure:
             reason = f"node {node_id} cannot use its data directory: {failure}"
             status = _after(failure)

@@ -24,9 +24,9 @@ records that they refer to, a topic with dead letters is read before its dead-le
 metadata are higher than all ids in use.
 
 **Transactions** span partitions, so states from different moments can disagree about them. The backup therefore rolls
-the states forward to a consistent cut; ``consistent_cut`` argues why each transaction is then whole or absent. A single
-disk has nothing to roll forward with; ``transaction_outcomes`` says what holds for it, and for the backups of older
-releases.
+the states forward to a consistent cut; ``consistent_cut`` explains why each transaction is then whole or absent. The
+backup of a single disk has no later entries to roll forward with; ``transaction_outcomes`` describes the guarantees for
+such backups, and for those of older releases.
 
 **New disks.** A restored cluster is a new cluster. Its disks have ids that no disk had before. So no vote or
 acknowledgement of an old disk counts in it, and it does not accept an old node that comes back. All replicas of a

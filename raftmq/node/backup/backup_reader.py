@@ -40,7 +40,7 @@ from raftmq.node.replica.snapshots.install import IncomingSnapshot
 
 NOT_THERE = "it was not on the disk that was backed up"
 METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
-"""The generation that a restore writes the metadata to."""
+"""The storage generation (the id of a replica's copy on disk) to which a restore writes the metadata."""
 
 
 class MetadataLog:
@@ -66,8 +66,9 @@ class MetadataLog:
         return LogIndex(self._machine.applied_index + 1)
 
     def take(self, part: SnapshotPart) -> None:
-        """Apply the next part of the metadata file. Raises CorruptEntry, or PoisonEntry for entries that this version
-        does not understand."""
+        """Apply the next part of the backup's metadata file: a piece of a snapshot, or log entries. Raises
+        CorruptEntry, or PoisonEntry for entries that this version does not understand.
+        """
         if self.snapshot is not None and not self.snapshot.is_whole:
             self._continue_snapshot(self.snapshot, part)
         elif isinstance(part, SnapshotEntries):
@@ -75,7 +76,7 @@ class MetadataLog:
         elif isinstance(part, SnapshotHead) and self.end is None:
             self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
         else:
-            raise CorruptEntry("the log contains data that is not an entry")
+            raise CorruptEntry("expected a log entry, but found another kind of data")
 
     def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
         if isinstance(part, SnapshotHead):
@@ -209,7 +210,7 @@ class PartitionParts:
         """
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
-                raise DamagedBackup(f"{self._name}: its log contains data that is not an entry")
+                raise DamagedBackup(f"{self._name}: expected a log entry, but found another kind of data")
             with _naming(self._name):
                 ops = self.snapshot.take(part)
             yield ops
@@ -220,8 +221,9 @@ class PartitionParts:
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
-    """Yield the log entries between a partition's state snapshot and the backup's end point (the cut), part by part.
-    Raises DamagedBackup."""
+    """Yield, in chunks, the log entries that the backup holds after a partition's state snapshot. Raises
+    DamagedBackup.
+    """
     if held.tail is None:
         return
     head = next(read_parts(directory, held.file), None)
@@ -241,7 +243,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
 
 
 def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
-    """Yield a partition's log entries up to the backup's end point (the cut). Raises DamagedBackup."""
+    """Yield all log entries that the backup holds for a partition. Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
             yield from part.entries
@@ -261,8 +263,9 @@ def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> Log
 
 
 def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
-    """Return a partition's state machine at the backup's end point (the cut), by replaying only the entries after its
-    state snapshot. Raises DamagedBackup, and NoBackup if this version does not understand these entries."""
+    """Rebuild a partition's state machine from the backup, by loading its state snapshot and replaying the later
+    entries. Raises DamagedBackup, and NoBackup if this version does not understand these entries.
+    """
     machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
     try:
         for entries in read_tail(directory, held):
@@ -352,5 +355,5 @@ def _end(directory: Path, held: PartitionContents) -> Offset:
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:
     for part in parts:
         if not isinstance(part, SnapshotEntries):
-            raise DamagedBackup("a log contains data that is not an entry")
+            raise DamagedBackup("expected a log entry, but found another kind of data")
         yield part

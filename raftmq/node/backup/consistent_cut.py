@@ -75,8 +75,8 @@ class _LoggedStep:
 
 
 class Tail:
-    """Replays the log entries that follow one state snapshot, and indexes the transaction steps and offsets that decide
-    where the backup of that log ends.
+    """The entries of one log that follow its state snapshot. It replays them and records where transactional writes,
+    commits and offset commits occur, so that the backup can end between transactions.
 
     `stage` is the log's place in the order of reading (``job.in_stages``). `machine` is modified.
     """
@@ -122,8 +122,8 @@ class Tail:
                         self._note_row(result)
 
     def assume_dependencies(self) -> None:
-        """Record the committed offsets and dead-letter copies that this log's state snapshot depends on, so that the
-        backup includes the matching records of other logs.
+        """Make the backup include the records in other logs that this log's state snapshot refers to: those below its
+        committed offsets, and the copies of its dead letters.
 
         This is needed when the snapshot was read after those of later stages. See rules 2 and 3 in the module
         docstring.
@@ -213,8 +213,8 @@ class ConsistentCut:
         return bool(self._frontier)
 
     def needs_round(self) -> bool:
-        """Return whether the logs must be read again, because a newly added state snapshot shows transaction activity
-        that the search for a consistent end point has not considered yet.
+        """Return whether the backup must read the new entries of all logs once more, because a state snapshot that was
+        just added may depend on transactional writes or commits in them.
         """
         return any(tail.steps and tail.steps[0].index <= tail.cut for tail in self.tails.values())
 
@@ -234,7 +234,7 @@ class ConsistentCut:
         while True:
             cuts = [tail.cut for tail in tails]
             for tail in tails:
-                self._take_in(tail)
+                self._record_dependencies(tail)
             for tail in tails:
                 tail.cut = max(tail.cut, self._last_earlier_step(tail), self._last_required_offset(tail))
             if cuts == [tail.cut for tail in tails]:
@@ -244,8 +244,7 @@ class ConsistentCut:
 
     @staticmethod
     def _number_writes(tails: Sequence[Tail]) -> None:
-        """Match each transactional write to its transaction, if no numbered commit or abort marker has identified it
-        yet.
+        """Determine the transaction of each transactional write whose commit or abort marker has not identified it yet.
 
         That is the producer's first transaction that enlisted the written participant and is not before the write's
         lowest possible position.
@@ -261,9 +260,9 @@ class ConsistentCut:
                         break
             tail.writes.clear()
 
-    def _take_in(self, tail: Tail) -> None:
-        """Record which transaction steps, offsets and dead-letter copies the other logs must include, given the entries
-        of this log (`tail`) that are now in the backup.
+    def _record_dependencies(self, tail: Tail) -> None:
+        """Record what the backup of other logs must contain because of the entries just included from this log: earlier
+        steps of the same producers, records below committed offsets, and copies of dead letters.
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
@@ -295,8 +294,8 @@ class ConsistentCut:
 
     @staticmethod
     def _follow_offsets(tails: Sequence[Tail]) -> None:
-        """Extend the backup of unconstrained partitions to all records read so far, if the backup of a group
-        coordinator's log was extended.
+        """If the backup now includes more of a group coordinator's log, also include all records read so far from the
+        partitions that have no transaction or dead-lettering left to consider.
 
         The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
         should not be older than their offsets. A partition is unconstrained if no consistency rule concerns it.

@@ -1,4 +1,4 @@
-"""Makes a backup of a running cluster. The package's docstring says what is read in which order.
+"""Makes a backup of a running cluster. It reads the partitions' states first, then their logs, and the metadata last.
 
 The backup reads a partition's state first and its log later. In between, the log may lose its oldest records, by
 retention or because a queue has finished with them. Then the backup reads the state again, and also the states of all
@@ -107,7 +107,7 @@ class _PartitionTask:
     """The entries after the state. They are read only if the cluster uses transactions."""
     tail_file: PartFile | None = None
     tail_chain: bytes = b""
-    """The chain hash of the last entry that was read."""
+    """The log's running checksum at the last entry that was read."""
     is_counted: bool = False
     """Whether `BackupProgress.done` includes the partition."""
     is_gone: bool = False
@@ -183,8 +183,8 @@ class BackupJob:
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
-        """Back up the partitions in `stages`, and find a transactionally consistent end point for all logs in `wanted`.
-        Returns whether any end point has moved.
+        """Back up the partitions in `stages`, one stage after another, and choose where each log in `wanted` ends so
+        that no transaction is split. Return whether more log entries had to be read for that.
         """
         for stage in stages:
             await self._take_states(stage)
@@ -378,8 +378,8 @@ class BackupJob:
 
     @property
     def _uses_transactions(self) -> bool:
-        """Whether the backup must search for log end points that keep every transaction whole. A backup of a stopped
-        node's disk need not, because no entries follow its state snapshots.
+        """Whether the cluster uses transactions, so that the backup must avoid ending a log in the middle of one. This
+        is false for a stopped node's disk, which has no later entries to read.
         """
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
@@ -492,7 +492,7 @@ def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
     its dead letters. Transaction coordinators come last, so that they know every producer that appears in other
     partitions.
     """
-    hops = _hops_of_dead_letters(image)
+    hops = _dead_letter_hops(image)
     stage = {
         name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 + hops[name] for name, topic in image.topics.items()
     }
@@ -505,9 +505,10 @@ def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
     ]  # fmt: skip
 
 
-def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
-    """Return, for each topic, through how many other topics dead letters may have reached it, by any exchange binding.
-    If exchanges route them in a cycle there is no such order, and the edge that closes the cycle is ignored."""
+def _dead_letter_hops(image: MetadataImage) -> Counter[str]:
+    """Return, for each topic, the length of the longest dead-letter chain that leads to it, following all exchange
+    bindings. An edge that closes a cycle is ignored.
+    """
     names = {topic.topic_id: topic.name for topic in image.topics.values()}
     following: dict[str, list[str]] = {}  # exchanges have a "/" before their names
     for _, group in sorted(image.queue_groups.items()):

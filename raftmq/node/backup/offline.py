@@ -50,7 +50,9 @@ class DiskSource:
         return Formation.decode(value).cluster_id
 
     async def log_end(self, group_id: int) -> int:
-        """Return the index of the group's last entry. Raises UnknownPartition if this disk has none."""
+        """Return the index of the last log entry of a Raft group. Raises UnknownPartition if this disk has no entries
+        of that group.
+        """
         return self._end(self._row(group_id)).index
 
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:

@@ -30,8 +30,9 @@ _ABORT_ALL = Outcomes()
 
 
 class LogAppender:
-    """Appends entries to a restored log after the entry `end`, in a new term. The entries repeat the timestamps of
-    `end`, because every host must write the same entries."""
+    """Appends entries to a restored log, in a new Raft term. They reuse the timestamps of the log's last entry, `end`,
+    so that every host writes identical entries.
+    """
 
     def __init__(self, end: LogEntry) -> None:
         self.end = end

@@ -66,7 +66,7 @@ def plan(
     wall_ms: int,
     restored_ms: int = 0,
 ) -> RestorePlan:
-    """Plan the restored cluster.
+    """Compute the restored cluster's id, disk ids and replica placement from the backup's metadata and cluster.yml.
 
     `gone` has the topics that the metadata lists but the backup lacks. `wall_ms` is when the backup ended, and
     `restored_ms` is when the restore began. If that is 0, no producer ids are skipped.
@@ -104,8 +104,9 @@ class _EventLog:
 
 
 def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[NodeId, ReplicaId]:
-    """Compute a disk id for each node. The ids differ between restores, and between hosts whose plans have different
-    inputs."""
+    """Derive each node's new disk id by hashing the backup id, the restore id and the configuration. Hosts get the same
+    ids only if they restore with the same inputs.
+    """
     views = [cluster.node(node) for node in cluster.process_ids]
     nodes = [
         [view.node_id, str(view.client_address), str(view.peer_address), view.entry.http_port, view.rack]
@@ -120,7 +121,9 @@ def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[Node
 
 
 def _end_operations(story: _EventLog, wall_ms: int) -> None:
-    """End the moves and operations that were in progress: their source and target disks do not exist any more."""
+    """Cancel the replica moves and cluster operations that were in progress during the backup, because their source and
+    target disks no longer exist.
+    """
     for topic in sorted(story.image.topics.values(), key=lambda topic: topic.topic_id):
         story.add(
             *(events.MoveAbandoned(partition.group) for partition in topic.partitions if partition.move is not None)
@@ -145,8 +148,8 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
 
 
 def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
-    """Add the metadata events of a cluster operation, such as adding or removing a node, that starts and ends at once.
-    The start event alone makes the required change to the metadata.
+    """Add or remove a node in the restored metadata, by recording a cluster operation that starts and ends at once. The
+    start event alone makes the required change.
     """
     number = story.image.next_operation_id
     story.add(

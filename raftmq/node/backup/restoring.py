@@ -136,7 +136,8 @@ def check_vacant(directory: Path) -> None:
 def restore_node(
     backup: Backup, plan: RestorePlan, node: NodeId, directory: Path, on_progress: Callable[[int], None]
 ) -> RestoredNode:
-    """Write the data directory of one node. `on_progress` gets the number of bytes written since its last call.
+    """Restore the data directory of one node from the backup. `on_progress` is called with the number of bytes written
+    since its last call.
 
     Raises DamagedBackup, StorageRefused, StorageError, OSError. After an error the directory cannot be used, and nodes
     refuse to start on it.

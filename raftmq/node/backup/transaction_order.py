@@ -2,8 +2,8 @@
 each log has followed that producer.
 
 A producer runs one transaction at a time, and starts the next one only after every participant (a partition or a
-consumer group) has the marker of the previous one. Each end moves the producer to a new `Position`. Its steps therefore
-happen in this order, whichever logs they are written to::
+consumer group) has the marker of the previous one. Each commit or abort moves the producer to a new `Position`. Its
+steps therefore happen in this order, whichever logs they are written to::
 
     position 1                              position 2
     ... SETTLED < OPENED < WROTE  <  DECIDED < MARKED < SETTLED < OPENED < WROTE  <  ...
@@ -30,7 +30,8 @@ Participant = TopicPartition | str
 
 
 class Position(NamedTuple):
-    """A point between two transactions of a producer, identified by the producer epoch and a counter.
+    """Identifies the point between two consecutive transactions of a producer, by the producer epoch and a counter of
+    commits and aborts.
 
     A commit or abort either raises the epoch or, for Kafka's older clients, keeps the epoch and raises the counter
     `number` (see ``transactions.transaction.End``).
@@ -41,14 +42,14 @@ class Position(NamedTuple):
 
 
 class Phase(IntEnum):
-    """The phases that a producer passes through, in order, from the commit or abort of one transaction to the writes of
-    the next.
+    """The stages of a transactional producer's cycle, in order: a commit or abort is decided, reaches the participants
+    and completes, and then the next transaction opens and writes.
     """
 
     DECIDED = 0
-    """The coordinator has logged the end that leads to this position."""
+    """The coordinator has logged the commit or abort that leads to this position."""
     MARKED = 1
-    """A participant has the marker of that end."""
+    """A participant has the marker of that commit or abort."""
     SETTLED = 2
     """The coordinator knows that all participants have the marker."""
     OPENED = 3
@@ -74,8 +75,8 @@ def partition_step(state: ProducerState) -> Step:
 
 
 def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> Step:
-    """Return how far a transactional producer has progressed, as seen by one consumer group. As in `partition_step`,
-    the number of a WROTE step is a lower bound.
+    """Return how far a transactional producer has progressed, as seen by one consumer group. For an open transaction
+    the result is a lower bound, because the group sees only the transactions that it takes part in.
     """
     state, group = machine.producers[name, producer_id], machine.groups.get(name)
     is_open = group is not None and bool(group.pending.of(producer_id))
@@ -95,8 +96,8 @@ def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tupl
 
 
 def coordinator_steps(row: Transaction) -> dict[ProducerId, Step]:
-    """Return how far the producer of a transactional id has progressed, as seen by the coordinator. The previous
-    producer id is included if it was just replaced because it ran out of epochs.
+    """Return the progress that the transaction coordinator has recorded for a transactional id, keyed by producer id.
+    The previous producer id is included if it was just replaced because it ran out of epochs.
     """
     end, phase = row.ended, Phase.DECIDED if row.state.is_ending else Phase.SETTLED
     steps = {} if end is None else {end.producer_id: Step(Position(end.epoch_after, end.number), phase)}

@@ -91,7 +91,10 @@ class _Producer:
 
     def has_ended(self, where: Participant, decision: _Decision) -> bool:
         step = self.steps.get(where)
-        if decision.end == (decision.epoch, 0):  # Cluster version 10 does not number the ends that keep the epoch.
+        if decision.end == (
+            decision.epoch,
+            0,
+        ):  # Cluster version 10 does not number the commits and aborts that keep the epoch.
             return step is not None and (step.position > decision.end or step.phase is Phase.MARKED)
         return step is not None and step.position >= decision.end
 
@@ -168,8 +171,9 @@ class _Resolver:
                 yield from ((name, change, entry.wall_ms) for name, change in command.changes)
 
     def _add_row(self, name: str, row: Transaction, used_ms: int) -> None:
-        """Add the transaction state from a coordinator's snapshot. It is exact, so it corrects what was collected from
-        the log."""
+        """Add a transactional id's state from the coordinator's snapshot, and use it to correct the commit and abort
+        decisions that were inferred from the coordinator's log.
+        """
         for producer_id, step in coordinator_steps(row).items():
             producer = self._producer(producer_id)
             producer.name, producer.coordinator = name, step
@@ -251,8 +255,8 @@ class _Resolver:
             self._unverified.add(name)
 
     def _lacks(self, where: Participant, decision: _Decision) -> bool:
-        """Return whether a partition or consumer group was backed up before a transaction reached it. Call this only
-        for a participant that has no trace of the transaction.
+        """Return whether the backup of a partition or consumer group is missing a transaction's writes, because it was
+        taken before they arrived. Call this only for a participant that has no trace of the transaction.
 
         This is false if the participant was deleted, is reported as missing, or has run long enough since the
         transaction to forget the producer.

@@ -52,21 +52,22 @@ class Balancer:
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
-        """Store `plan` as the list of replica moves that the balance operation carries out from now on."""
+        """Set or replace the plan of replica moves that a running balance operation carries out."""
         known = self._courses.get(operation)
         resumes = self._clock.tick() if known is None else known.resumes
         self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
-        """Drop the plan of a finished operation. Without `operation`, drop all plans, as after losing the
-        leadership."""
+        """Drop the plan of a finished balance operation. Without `operation`, drop all plans, for example after this
+        node has lost the controller leadership.
+        """
         if operation is None:
             self._courses.clear()
         else:
             self._courses.pop(operation, None)
 
     def left(self, image: MetadataImage, operation: OperationRecord) -> int:
-        """Return how many replicas are still to be moved, as far as is known."""
+        """Return how many replica moves the balance operation has left, as far as this node knows."""
         course = self._courses.get(operation.id)
         return operation.moves if course is None else min(operation.moves, len(_due(image, course.plan)))
 
@@ -89,7 +90,7 @@ class Balancer:
         return list(begun.values())
 
     def began(self, operation: OperationRecord, events: Sequence[Event]) -> None:
-        """Record that moves have started, and delay the next ones by the time that copying these replicas takes."""
+        """Record that replica moves have started, and delay the next ones long enough to stay within the rate limit."""
         course = self._courses.get(operation.id)
         if course is not None:
             size = sum(course.size.get(event.group, 0) for event in events if isinstance(event, MoveBegun))

@@ -64,7 +64,9 @@ class Formation:
         return cls.from_answer(peer_pb2.IdentifyResponse.FromString(row))
 
     def is_named(self, cluster_name: str) -> bool:
-        """Return whether the cluster was formed with this name, by checking its id. A cluster's name never changes."""
+        """Return whether the cluster was formed under `cluster_name`. The cluster id is a hash that includes the name,
+        so this recomputes the id and compares it.
+        """
         return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
 
     def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
@@ -190,7 +192,7 @@ def _adopt(
             known_as = (
                 f"node {node} belongs to cluster {formation.cluster_id}, which knows node {me.node} with another disk"
             )
-            return f"{known_as}: {_way_in(me.node, [answer for _, answer, _ in known])}"
+            return f"{known_as}: {_rejoin_advice(me.node, [answer for _, answer, _ in known])}"
     ids = sorted({formation.cluster_id for _, _, formation in known})
     if len(ids) > 1:
         return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be reinitialized"
@@ -199,7 +201,7 @@ def _adopt(
     return known[0][2]
 
 
-def _way_in(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
+def _rejoin_advice(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
     """Return advice for the operator of a node whose disk is empty, although the cluster knows the node with another
     disk.
     """
@@ -233,8 +235,9 @@ no response."""
 
 
 def known_formation(store: Store, name: str) -> Formation | None:
-    """Return the cluster that this disk belongs to, or None if the disk is empty. Raises StorageRefused if the cluster
-    has another name than `name`, and StorageError if the row cannot be read."""
+    """Return the identity of the cluster that this disk belongs to, or None if the disk is empty. Raises StorageRefused
+    if that cluster is not named `name`, and StorageError if the stored identity cannot be read.
+    """
     row = store.node_value(FORMATION_KEY)
     if row is None:
         return None

@@ -54,7 +54,9 @@ REST_AFTER_YIELD_MS = 10_000
 
 
 class ControlLoop:
-    """Runs the maintenance steps until cancelled. None is urgent, so a failed step is retried in the next round."""
+    """Runs periodic cluster maintenance until cancelled: node registration, fencing and leader balancing. A step that
+    fails is retried in the next iteration.
+    """
 
     def __init__(
         self,
@@ -75,7 +77,7 @@ class ControlLoop:
         self._sessions: Sessions | None = None
         self._resting: dict[GroupId, int] = {}
         self._balanced: tuple[object, int] = None, 0
-        """The topics and ``leader_news`` at the last time that every partition had its preferred leader."""
+        """The topics and the value of ``leader_news`` when every partition last had its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
         self._complained: str | None = None
         self._registered_in: MetadataImage | None = None
@@ -324,10 +326,10 @@ class Sessions:
         """When this leader first saw the registration of each process."""
 
     def observe(self, image: MetadataImage, now: Tick) -> tuple[list[NodeId], list[NodeId]]:
-        """Return the nodes to fence because their sessions have expired, and the nodes to unfence because they are
-        back.
+        """Return two lists: the nodes to mark as down (fence) because their heartbeats have stopped, and the fenced
+        nodes whose heartbeats have resumed.
 
-        A new leader waits one timeout before it fences any node. It also waits that long for the first sign of a
+        A new leader waits one timeout before it fences any node. It also waits that long for the first heartbeat of a
         process that has just registered.
         """
         fence: list[NodeId] = []
@@ -382,8 +384,8 @@ class Upgrade:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
 
     def hold(self) -> Hold | None:
-        """Return the reason, if this node knows one, why the cluster version is not raised although all nodes support a
-        newer one.
+        """Return why the cluster version is being held back although all nodes support a newer one, or None if this
+        node knows no reason.
         """
         image, beats = self._controller.image, self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}

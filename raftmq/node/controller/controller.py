@@ -154,7 +154,7 @@ class Controller:
         return self._local_partitions.replicas.silence(node)
 
     def wake_waiting(self) -> None:
-        """Wake all tasks that wait in ``change``, because the metadata or a leader has changed."""
+        """Wake all tasks that are waiting for the metadata or a partition leader to change."""
         self._decisions.wake()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -246,7 +246,9 @@ class Controller:
         return topic
 
     def _unreachable(self, image: MetadataImage) -> list[NodeId]:
-        """Return the nodes that seem to be down. The metadata fences a node only after its session has timed out."""
+        """Return the nodes that seem to be down, which includes those that the metadata does not mark as down (fenced)
+        yet.
+        """
         replicas, timeout_ms = self._local_partitions.replicas, self._config.timeouts.election_timeout_ms
         return [
             number
@@ -306,7 +308,9 @@ class Controller:
         return features.standing(self.image, self.members())
 
     def _is_led(self, group: GroupId) -> bool:
-        """Return whether the group's leader has reported which replicas are in sync, or the group no longer exists."""
+        """Return whether a partition no longer needs waiting for: it has a leader that has announced its in-sync
+        replicas, or it was deleted.
+        """
         return bool(self._local_partitions.in_sync(group)) or group not in self.image.groups
 
     async def _led(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:

@@ -82,12 +82,14 @@ Write = Callable[[PutNode, Callable[[], None]], None]
 
 @frozen
 class Epoch:
-    """Marks one point in the history of a disk, with an increasing number and a random token."""
+    """A marker for rollback detection that identifies one point in a disk's history by an increasing number and a
+    random token. Peers store it, and can then recognize an older copy of the disk.
+    """
 
     number: int
     token: int
     boot_count: BootCount
-    """The boot count of the process that drew the epoch."""
+    """The boot count of the process that created the epoch."""
 
 
 @frozen
@@ -113,8 +115,8 @@ class ShownEpochs:
 
 @frozen
 class EpochsRow:
-    """The stored state for rollback detection: this disk's own epochs, and the latest epoch received from each peer's
-    disk.
+    """The stored state for detecting disk rollbacks: the markers (epochs) that this disk has sent to its peers, and the
+    latest marker received from each peer.
     """
 
     shown: dict[StoreId, ShownEpochs]
@@ -423,7 +425,9 @@ def _given_up(me: NodeId) -> str:
 
 
 def _missing(ours: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]) -> list[NodeId]:
-    """Return the sorted ids of the cluster's nodes that have not yet reported their newest Raft term."""
+    """Return the sorted ids of the nodes that have not yet reported their newest Raft term. A rolled-back disk must
+    wait for them before it rejoins.
+    """
     vacant = {node for answer in ours.values() for node in answer.vacant_nodes}  # their disks were given up
     known = {NodeId(address.node) for answer in ours.values() for address in answer.nodes} - vacant
     reported = {node for node, answer in ours.items() if answer.newest_term}

@@ -22,7 +22,8 @@ _log = structlog.get_logger(__name__)
 MEASURE_NODE = "raftmq.controller/MeasureNode"
 ASK_WITHIN_MS = 2_000
 UPTIME_LEAST_S = 600
-"""Traffic is averaged over the uptime of the process, but over at least this long, as a shorter average says little."""
+"""Traffic is averaged over the uptime of the process, but over at least this long, because a shorter average is
+unreliable."""
 
 
 class LoadMeter:

@@ -49,8 +49,9 @@ IDENTIFY_WITHIN_S = 2.0
 
 
 class Operations:
-    """Starts, tracks and drives cluster operations. Every node has an instance, which acts while the node leads the
-    controller."""
+    """Starts, tracks and runs cluster operations, such as adding, draining or repairing a node. Every node has an
+    instance, but only that of the controller leader acts.
+    """
 
     def __init__(
         self,
@@ -264,8 +265,9 @@ class Operations:
         self._waits = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
 
     async def _reason_of(self, work: Awaitable[str]) -> str:
-        """Return what `work` waits for, or its error, as text. Raises NotLeader if this node no longer leads the
-        controller."""
+        """Await one step of a cluster operation, and return its status text: what it is waiting for, or its error
+        message. Raises NotLeader if this node no longer leads the controller.
+        """
         try:
             return await work
         except NotLeader:
@@ -276,7 +278,7 @@ class Operations:
             return error.message
 
     async def _drive(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """Take the next steps of an operation, and return what the operation waits for."""
+        """Advance a cluster operation as far as is possible now, and return a description of what it is waiting for."""
         is_balance = operation.kind is OperationKind.BALANCE
         next_moves = self._balancing.next_moves if is_balance else operations.next_moves
         if operation.state is OperationState.RUNNING and next_moves(image, operation):
@@ -313,7 +315,8 @@ class Operations:
         return ""
 
     async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
-        """Take the next step of a move in one group, and return what the move is waiting for.
+        """Advance one partition's replica move by one Raft membership change, and return a description of what the move
+        is waiting for.
 
         A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
         needs it.
@@ -336,7 +339,9 @@ class Operations:
         return ""
 
     def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """Describe the change to the metadata group that the operation still waits for, or return "" if none."""
+        """Return what an operation that adds, drains or repairs a node still waits for, such as the node joining or
+        leaving the metadata Raft group. Return "" if there is nothing.
+        """
         members = self._metadata_group.membership
         node, waits = operation.node, self._metadata_group.waits
         known = image.nodes.get(node)
@@ -384,7 +389,7 @@ class Operations:
 
 @frozen
 class DryRunOperation(OperationRecord):
-    """An operation that was validated but not started."""
+    """The result of a dry run: a cluster operation that was validated but not started."""
 
     outlook: Outlook | None = None
 
@@ -441,7 +446,7 @@ def _settled(
 
 @frozen
 class Step:
-    """The next step of a membership change.
+    """The next action in changing a Raft group's membership: propose a configuration, wait, or finish.
 
     ``target`` is the configuration to propose now, and ``arrived`` is true when no step is left. Otherwise ``waits``
     says what the move is waiting for.
@@ -531,7 +536,7 @@ class VoterRestorer:
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
 
     def _follow(self, image: MetadataImage) -> None:
-        """Update the set of partitions that have lost replicas and not yet replaced them.
+        """Update, from the new metadata `image`, the set of partitions whose lost replicas have not been replaced yet.
 
         Only changed topics are examined.
         """

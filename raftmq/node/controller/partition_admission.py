@@ -52,8 +52,8 @@ class Capacity:
         self._until = 0.0
 
     def expect(self, decided: Sequence[Event], before: Mapping[NodeId, Load]) -> Sequence[Event]:
-        """Raise PreconditionFailed if the partitions that the metadata events in `decided` create would overload a
-        node. Otherwise return the events unchanged.
+        """Raise PreconditionFailed if the new partitions in a metadata change would overload a node. Otherwise return
+        the change's events, `decided`, as they are.
 
         `before` is the current load of each node.
         """
@@ -101,8 +101,7 @@ class Capacity:
             self._until = asyncio.get_running_loop().time() + TIMEOUT_S
 
     async def led(self, waiting: list[GroupId]) -> None:
-        """Return when all groups in `waiting` have a leader. Each group is removed from `waiting` once its leader is
-        known."""
+        """Wait until every Raft group in `waiting` has a leader, and remove each from the list once it does."""
         while waiting:
             if self._is_led(waiting[-1]):
                 waiting.pop()

@@ -81,7 +81,9 @@ class PolicyRollout:
         return leader != self._applied_by or self._controller.image.ranked_policies is not self._applied
 
     async def _compile(self, policies: RankedPolicies) -> None:
-        """Compile new patterns one at a time, so that a later declaration need not compile them all at once."""
+        """Precompile the name patterns of changed policies, yielding to the event loop after each, so that a later
+        queue declaration need not compile them all at once.
+        """
         for prefix in changed_keys(self._compiled, policies):
             for policy in policies.get(prefix, ()):
                 compiled(policy.pattern)

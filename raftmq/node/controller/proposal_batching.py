@@ -70,7 +70,9 @@ class Decisions:
         self._is_due = False
 
     async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
-        """Queue a metadata change, and return its events once they are applied. See ``Controller.decide``."""
+        """Queue the metadata change that `decide` computes, and return its events once they are committed and applied.
+        Raises DeadlineExceeded after `timeout_ms`.
+        """
         request = _Request(decide, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
         self._go_on()

@@ -25,8 +25,9 @@ ENSURE_QUEUE_GROUP = "raftmq.controller/EnsureQueueGroup"
 
 
 class QueueGroups:
-    """The queue groups in the metadata of `controller`. ``set`` and ``delete`` work on the controller's leader only,
-    ``ensure`` on any node."""
+    """Reads and changes the queue groups in the cluster metadata. ``set`` and ``delete`` work only on the controller
+    leader, and ``ensure`` works on any node.
+    """
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller

@@ -24,7 +24,7 @@ def retention(topic: TopicRecord) -> Retention | None:
     settings = topic.settings
     if not settings.deletes:
         return None
-    # The policy drop_oldest only moves the start of a full partition's log: retention deletes the entries.
+    # The policy drop_oldest only moves the start of a full partition's log, and retention deletes the entries.
     moves_start = settings.overflow == "drop_oldest" or topic.kind is not TopicKind.RECORDS
     if not (settings.retention_ms or settings.retention_bytes or moves_start):
         return None
@@ -149,14 +149,14 @@ class Reconciler:
             return
         if image is not self._newest:
             before, self._newest = self._newest, image
-            self._compare(image, self._concerned(before, image))
+            self._compare(image, self._changed_groups(before, image))
         pause_s = self._create_some(image)
         if not self._missing:
             self._done = image
         elif self._next is None:
             self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
 
-    def _concerned(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
+    def _changed_groups(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
         """Return the Raft groups whose metadata may differ between the versions `before` and `image`.
 
         Occasionally this is every group that this node has heard of, since it may have received a leader notice for a
@@ -172,8 +172,8 @@ class Reconciler:
         return sorted({*new, *(partition.group for topic in topics for partition in topic.partitions)})
 
     def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
-        """Compare these Raft groups with the metadata: note missing replicas, remove deleted ones and apply topic
-        settings.
+        """Reconcile the local replicas of these Raft groups with the metadata: queue missing ones for creation, remove
+        deleted ones, and apply topic settings to the others.
         """
         if self._new_from is None:
             self._new_from = image.next_group_id
@@ -252,7 +252,7 @@ class Reconciler:
 
 
 def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:
-    """Return whether a local Raft group that the metadata does not assign to this node was deleted.
+    """Return whether to delete the local replica of a Raft group that the metadata does not assign to this node.
 
     If `image` has not allocated the group's number yet, the group did not come from this node's metadata. It is then
     kept, because keeping too much is safer.

@@ -201,7 +201,8 @@ class ReplicaSurvey:
 
 
 class Recovery:
-    """Plans and coordinates recovery from a lost quorum, and runs the steps that fall to this node.
+    """Recovers Raft groups that have permanently lost their quorum. It plans and coordinates a recovery, and handles
+    the recovery requests of other nodes.
 
     Methods raise RaftmqError.
     """
@@ -249,7 +250,8 @@ class Recovery:
     # -- planning ----------------------------------------------------------------------------------------------------
 
     async def plan(self) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
-        """Return what a recovery would do now.
+        """Query the surviving nodes, and return a plan to recover lost quorums together with their reports. This
+        changes nothing.
 
         Raises PreconditionFailed if a disk that it would abandon is still running.
         """
@@ -386,7 +388,7 @@ class Recovery:
         replicas, now = self._local_partitions.replicas, self._clock.tick()
         terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
         back = {group: term for group, (term, _) in terms.items()}
-        await self._until_there(back, timeout_ms)
+        await self._wait_for_replicas(back, timeout_ms)
         await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
         return peer_pb2.RecoveryStepResponse().SerializeToString()
 
@@ -409,9 +411,10 @@ class Recovery:
         self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
         return peer_pb2.RecoveryStepResponse().SerializeToString()
 
-    async def _until_there(self, groups: Collection[GroupId], timeout_ms: int) -> None:
-        """Wait until this node has a replica of each of these groups, but no longer than half of `timeout_ms`. For a
-        recreated group, this node creates the replica once the metadata assigns it here."""
+    async def _wait_for_replicas(self, groups: Collection[GroupId], timeout_ms: int) -> None:
+        """Wait, for at most half of `timeout_ms`, until this node has a replica of each of these Raft groups. If all
+        replicas of a group were lost, this node creates one once the metadata assigns it here.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 2000):
                 while any(self._local_partitions.replicas.group(group) is None for group in groups):
@@ -424,7 +427,7 @@ class Recovery:
             async with asyncio.timeout(timeout_ms / 1000):
                 await done
         except TimeoutError:
-            raise NotReady("the disk did not respond in time during recovery: check the recovery plan again") from None
+            raise NotReady("a disk write timed out during recovery: run 'raftmq cluster recover' again") from None
 
     # -- disks that come back ----------------------------------------------------------------------------------------
 

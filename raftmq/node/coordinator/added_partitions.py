@@ -23,7 +23,8 @@ LATE_MS = 10_000
 
 
 def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
-    """Return the offset commits that start consumer groups in newly added partitions, each with its group's name.
+    """Return commits of offset 0 for the newly added partitions of topics that consumer groups already read, as (group
+    name, commit) pairs.
 
     Topics that no group has read are skipped.
     """
@@ -42,7 +43,8 @@ def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[t
 
 
 def _added(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
-    """Return the added partitions of `topic` in which `group` has no offset, although it has one in all older ones.
+    """Return the newly added partitions of `topic` that need an initial offset: `group` has none there, but has one in
+    every older partition.
 
     A group that reads only some partitions gets none, because an offset that never advances would hold back retention
     and producers.

@@ -117,7 +117,9 @@ class Coordinator:
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
-        """Return the state machine after a read barrier, so that it has everything acknowledged before the call."""
+        """Return the consumer group state machine of the Raft group `at`, after a read barrier that makes the read
+        linearizable.
+        """
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
@@ -184,7 +186,9 @@ class Coordinator:
             await self._wait(at, name, left_s)
 
     def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
-        """Return the state machine command that a member's `heartbeat` requires, or None if it changes nothing."""
+        """Return the command to replicate in response to a member's heartbeat (a join, a new subscription or a
+        confirmed revocation), or None if the heartbeat changes nothing.
+        """
         group = self.machine(at).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
@@ -193,7 +197,7 @@ class Coordinator:
         assert group is not None
         if heartbeat.epoch > group.epoch:
             raise StaleMember(
-                f"member epoch {heartbeat.epoch} is ahead of the epoch of group {name}", field="member_epoch"
+                f"member epoch {heartbeat.epoch} is higher than the current epoch of group {name}", field="member_epoch"
             )
         if member.topics and tuple(sorted(set(member.topics))) != known.topics:
             return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
@@ -234,7 +238,7 @@ class Coordinator:
         """Commit a consumer group's offsets as part of a transaction, after calling `enlist` to add the group to that
         transaction.
 
-        This order ensures that the group is told when the transaction commits or aborts, so that no offset stays
+        This order ensures that the group is notified when the transaction commits or aborts, so that no offset stays
         pending forever.
 
         Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
@@ -247,7 +251,7 @@ class Coordinator:
             await enlist()
             self._enlistments_of(at)  # voids the enlistment if the term has changed
             if enlistment.is_void:
-                raise NotReady("a transaction of this producer may have just ended on this coordinator: try again")
+                raise NotReady("the offsets were not committed, because the transaction may have just ended: try again")
             return await self.change(at, name, commit, timeout_ms)
         finally:
             enlistments.end(enlistment)
@@ -263,8 +267,8 @@ class Coordinator:
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
-        """Return the tracker of offset commits that are waiting, in the current Raft term, for their consumer group to
-        be added to a transaction.
+        """Return the tracker of the transactional offset commits that are waiting for their consumer group to be added
+        to a transaction. There is one tracker per Raft term.
 
         Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
         """
@@ -386,15 +390,15 @@ class Coordinator:
         return due
 
     def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raise NotReady unless the consumer groups in the Raft group `at` have up-to-date topic metadata, and this
-        node already knows the topics in `topic_ids`.
+        """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in the Raft group `at`
+        have been updated with the current topic metadata.
         """
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
             raise NotReady("some consumer groups have not received the topic's metadata yet")
 
     def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
-        """Return the initial commits for partitions that were added to topics. See ``added_partitions``."""
+        """Return the commits that start consumer groups at offset 0 in partitions that were added to their topics."""
         image = self._image()
         if self._begun.get(at) is image.topics or not self._is_current():
             return []

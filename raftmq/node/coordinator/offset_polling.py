@@ -48,7 +48,7 @@ ASK_WITHIN_MS = 3_000
 
 
 class Metadata(Protocol):
-    """The part of the controller that the coordinators use."""
+    """The interface through which the coordinators read the cluster metadata and create the internal groups topic."""
 
     @property
     def image(self) -> MetadataImage: ...
@@ -58,7 +58,7 @@ class Metadata(Protocol):
 
 @frozen
 class _Answer:
-    """The latest response of one coordinator."""
+    """The committed offsets that one group coordinator reported in the latest poll."""
 
     as_of: Tick
     starts: Starts
@@ -125,8 +125,9 @@ class GroupPositions:
     async def _ask_all(
         self, coordinators: Sequence[GroupId], wanted: Mapping[TopicPartition, GroupId], as_of: Tick, starts: Starts
     ) -> None:
-        """Poll all `coordinators` and update the consumed positions. Then raise the error of one that failed, if
-        any."""
+        """Poll all `coordinators` for committed offsets, and update how far each local partition has been consumed. If
+        a poll failed, raise its error afterwards.
+        """
         topic_ids = sorted({key.topic_id for key in wanted})
         failed: list[BaseException] = []
         results = await asyncio.gather(*(self._ask(at, topic_ids) for at in coordinators), return_exceptions=True)

@@ -34,7 +34,9 @@ class _PendingProposal(Generic[ChangeT, ResultT]):
 
 
 class Proposals(Generic[ChangeT, ResultT]):
-    """Replicates the changes of a coordinator, and returns the result of each to its caller."""
+    """Proposes a coordinator's state changes to Raft in batches, and returns the result of each change to its
+    caller.
+    """
 
     def __init__(self, local_partitions: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
         self._local_partitions = local_partitions
@@ -55,7 +57,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         if group is None or not group.is_leader:
             raise NotLeader("this node does not coordinate the group")
         if not group.can_serve():
-            raise NoLeader("the new coordinator has not committed its first entry yet: try again")
+            raise NoLeader("the coordinator was just elected and is not ready yet: try again")
         return group
 
     async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:

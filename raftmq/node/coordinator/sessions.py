@@ -1,7 +1,7 @@
 """Tracks the sessions of consumer group members in the coordinator's memory. The module is pure: callers pass the time.
 
-A newly elected coordinator has not heard any member yet. It gives each one a full session plus `GRACE_MS`, because the
-previous coordinator may have kept responding a little longer than it should have.
+A newly elected coordinator has not heard from any member yet. It gives each one a full session plus `GRACE_MS`, because
+the previous coordinator may have kept responding a little longer than it should have.
 
 A member whose session has ended is *expiring* until its expiry is committed. From then on other members may get its
 partitions, so until then its heartbeats get no response that would renew its session. For the same reason, a member
@@ -28,7 +28,7 @@ class _Session:
     heard: Tick
     deadline: Tick
     revoking_since: Tick | None = None
-    """Since when the member has had partitions to revoke."""
+    """The time since which the member has had partitions to revoke."""
 
 
 class Sessions:

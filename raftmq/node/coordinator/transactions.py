@@ -1,5 +1,5 @@
-"""The transaction coordinator. It takes over transactional ids, enlists participants, decides whether to commit or
-abort, and makes sure that every participant learns of the decision.
+"""The transaction coordinator. It assigns transactional ids to producers, tracks the partitions and consumer groups
+(participants) of each transaction, and logs the commit or abort and delivers it to all of them.
 
     begin, enlist, end ──> Proposals ──> log ──applied──> response
                                             └─ decided ──> TransactionEnds.tell, with retries ──> Finish
@@ -69,7 +69,9 @@ class TransactionCoordinator:
     """
 
     def __init__(self, local_partitions: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
-        """Create the coordinator. `new_id` allocates producer ids without the bits that identify their owner."""
+        """Create the coordinator. `new_id` allocates a base producer id, to which the bits that identify the owning
+        user are added later.
+        """
         self._local_partitions = local_partitions
         self._ends = ends
         self._new_id = new_id
@@ -86,12 +88,16 @@ class TransactionCoordinator:
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
-        """Return the state machine after a read barrier, so that it has everything acknowledged before the call."""
+        """Return the transaction state machine of the Raft group `at`, after a read barrier that makes the read
+        linearizable.
+        """
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
     def log_tick(self, at: GroupId) -> int:
-        """Return the current time on the replicated clock (log time) of the Raft group `at`."""
+        """Return the log time of the Raft group `at` in milliseconds. Log time is a replicated clock that advances only
+        while the group has a leader.
+        """
         return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms())[0]
 
     # -- calls -----------------------------------------------------------------------------------------------------
@@ -107,7 +113,7 @@ class TransactionCoordinator:
         known = self.machine(at).transactions.get(name)
         if known is not None and known.state is State.OPEN and (expected is None or known.is_of(*expected)):
             await self._change(at, name, commands.Abort(await self._spare(known), *(expected or ())), timeout_ms)
-        await self._until_told(at, name, timeout_ms)
+        await self._wait_for_participants(at, name, timeout_ms)
         spare = await new_id() if known is None else await self._spare(known)
         producer_id, epoch = expected or (0, 0)
         taken = await self._change(at, name, commands.TakeOver(limit_ms, spare, producer_id, epoch), timeout_ms)
@@ -123,12 +129,14 @@ class TransactionCoordinator:
         groups: Sequence[str],
         timeout_ms: int,
     ) -> None:
-        """Add participants to the open transaction, or open one with them. Raises FencedProducer or NotReady."""
+        """Add partitions and consumer groups to the producer's transaction, and open one if none is open. Raises
+        FencedProducer or NotReady.
+        """
         known = await self._known(at, name, timeout_ms)
         if not known.is_of(*producer):
             # A leader that was deposed without knowing it may not have heard of the current producer.
             expect_user(await self._confirmed(at, name, timeout_ms), *producer)
-        await self._until_told(at, name, timeout_ms)
+        await self._wait_for_participants(at, name, timeout_ms)
         if not _has(await self._known(at, name, timeout_ms), producer, partitions, groups):
             change = commands.Enlist(*producer, tuple(partitions), tuple(groups))
             await self._change(at, name, change, timeout_ms)
@@ -168,7 +176,7 @@ class TransactionCoordinator:
         NotReady if the previous transaction takes too long to end."""
         known = await self._known(at, name, timeout_ms)
         if known.ended is not None and known.is_of(*producer) and not known.ended.is_of(*producer):
-            await self._until_told(at, name, timeout_ms)
+            await self._wait_for_participants(at, name, timeout_ms)
         spare = ProducerId(0) if keep_epoch else await self._spare(await self._known(at, name, timeout_ms))
         change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
         ended = await self._change(at, name, change, timeout_ms)
@@ -213,7 +221,7 @@ class TransactionCoordinator:
 
     # -- commits and aborts ----------------------------------------------------------------------------------------
 
-    async def _until_told(self, at: GroupId, name: str, timeout_ms: int) -> None:
+    async def _wait_for_participants(self, at: GroupId, name: str, timeout_ms: int) -> None:
         """Wait until all participants have applied the last commit or abort. Raises NotReady after `timeout_ms`."""
         known = self.machine(at).transactions.get(name)
         if known is None or not known.state.is_ending:

@@ -58,7 +58,7 @@ class BaseConnection(FlowControl, ABC):
 
     @abstractmethod
     def remove(self, channel: BaseChannel) -> None:
-        """Free the number of a closed channel."""
+        """Unregister a closed channel, so that its channel number can be reused."""
 
     @abstractmethod
     def own(self, queue: MemoryQueue) -> None:
@@ -70,7 +70,9 @@ class BaseConnection(FlowControl, ABC):
 
     @abstractmethod
     def close_with(self, error: AmqpError, method: bytes = b"") -> None:
-        """Close the connection with an error. `method` is the class and method id of the method that caused it."""
+        """Close the connection with an error. `method` holds the AMQP class id and method id of the request that
+        failed.
+        """
 
     @abstractmethod
     def failed(self, error: Exception) -> None:
@@ -78,14 +80,16 @@ class BaseConnection(FlowControl, ABC):
 
 
 class BaseChannel(ABC):
-    """The sending side of a channel, and the state that its publisher and its consumers share."""
+    """The base class of an AMQP channel. It sends methods to the client, and holds the state that publishing and
+    consuming share.
+    """
 
     def __init__(self, connection: BaseConnection, number: int) -> None:
         self.connection = connection
         self.number = number
         self.is_open = True
         self.busy: asyncio.Task[None] | None = None
-        """The task of a frame that waits for the cluster. Later frames wait for it."""
+        """The task that handles a frame which is waiting for the cluster. Later frames wait for this task."""
         self.reply_queue = b""
         """The queue for direct reply-to, while the channel consumes it."""
         self._notices: list[bytes] = []

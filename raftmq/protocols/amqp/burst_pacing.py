@@ -16,7 +16,7 @@ from raftmq.errors import RaftmqError
 
 POLL_S = 0.005
 ROOM_TIMEOUT_S = 1.0
-"""Consumers that make no room within this time have fallen behind."""
+"""Consumers that free no capacity within this time have fallen behind."""
 HOLD_S = 5.0
 """The longest time for which messages are held back without a break."""
 
@@ -37,12 +37,14 @@ class BurstPacer:
         self._hold_until_s = inf
 
     async def admit(self, waiting: int, capacity: int) -> int:
-        """Return how many of `waiting` messages to append now to a queue that holds `capacity`, which is at least 1."""
+        """Return how many of the `waiting` messages to append now, and first wait for consumers if the queue is full.
+        `capacity` is the queue's length limit, and is at least 1.
+        """
         admitted = waiting
         if self._ready + waiting > capacity and self._may_have_credit():
             try:
                 admitted = min(waiting, await self._wait_for_room(capacity) or waiting)
-            except RaftmqError:  # The append meets the same error, and retries or reports it.
+            except RaftmqError:  # The append gets the same error, and retries or reports it.
                 self._ready = inf
         self._ready += admitted
         now = asyncio.get_running_loop().time()

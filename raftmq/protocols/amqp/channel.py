@@ -254,7 +254,7 @@ class Channel(BaseChannel):
     # -- queues ------------------------------------------------------------------------------------------------------
 
     def _queue_name(self, given: str) -> str:
-        """Return the queue's name. An empty name means the queue that this channel declared last."""
+        """Resolve the queue name in a request. An empty name means the queue that this channel declared last."""
         name = _stripped(given) or self._last_queue
         if not name:
             raise AmqpError(Code.NOT_FOUND, "no previously declared queue")

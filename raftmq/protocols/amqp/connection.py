@@ -143,7 +143,7 @@ class Connection(BaseConnection):
             if self._expected is not None:
                 at = self._variables.run(self._take_frames, data, at)
         except AmqpError as error:
-            self._is_garbled, data, at = True, b"", 0  # nobody can tell where the next frame begins
+            self._is_garbled, data, at = True, b"", 0  # the start of the next frame is unknown
             self.close_with(error)
         self._arrived = data[at:]
 
@@ -194,7 +194,7 @@ class Connection(BaseConnection):
             elif number and self._is_open:
                 self._on_channel(kind, number, payload)
             elif number or kind != METHOD:
-                raise AmqpError(Code.UNEXPECTED_FRAME, f"a frame of type {kind} on channel {number} was not expected")
+                raise AmqpError(Code.UNEXPECTED_FRAME, f"a frame of type {kind} is not allowed on channel {number} now")
             else:
                 self._on_method(*methods.decode(payload))
         except AmqpError as error:

@@ -1,7 +1,7 @@
 """Chooses which consumer of a queue gets the next message. This does no IO.
 
 A consumer that is found without credit leaves the rotation until it is resumed. The cost of a message therefore does
-not depend on how many consumers are at work on other messages.
+not depend on how many consumers are busy with other messages.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class QueueConsumer(Protocol):
         """The number of messages that the consumer has not acknowledged yet."""
 
     def credit(self) -> int:
-        """Return how many messages the consumer can take now. Call ``resume`` on the rotation when that exceeds 0."""
+        """Return how many more messages the consumer can take now. When this rises above 0, the consumer must call
+        ``ConsumerRotation.resume`` to get messages again.
+        """
 
     def is_busy(self) -> bool:
         """Return whether the consumer has so many unacknowledged messages that a short delay would not leave it
@@ -116,7 +118,9 @@ class ConsumerRotation:
         return min(total, most)
 
     def demand(self) -> Demand:
-        """Return the number and priority of the consumers that are served first."""
+        """Return the highest priority among the consumers that may have credit, and the number of consumers that have
+        it.
+        """
         return next(
             (Demand(min(len(level), WEIGHT_MAX), priority) for priority, level in self._levels.items()), Demand()
         )

@@ -175,7 +175,7 @@ class ChannelSubscriber:
     async def cancel(self, request: requests.BasicCancel) -> None:
         if (consumer := self.consumers.get(request.tag)) is not None:
             self._remove(consumer)
-            consumer.queue.feed()  # another one may be the active one now
+            consumer.queue.feed()  # another consumer may now be the active one
             if not consumer.queue.declared.exclusive:
                 await self._node.gossip.sync()
         self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
@@ -340,15 +340,18 @@ class ChannelSubscriber:
             self._resume(consumer)
 
     def _resume(self, consumer: Consumer) -> None:
-        """Resume a consumer, and schedule one round of deliveries for all frames that have arrived together."""
+        """Put a consumer back into its queue's round-robin order, and schedule deliveries for the next event loop
+        iteration, so that frames that arrived together trigger them only once.
+        """
         consumer.queue.consumers.resume(consumer)
         if not self._to_feed:
             asyncio.get_running_loop().call_soon(self._feed)
         self._to_feed[consumer.queue] = None
 
     def _feed(self) -> None:
-        """Let each queue deliver to this channel. The queues take turns going first, because one may use all of its
-        credit."""
+        """Deliver messages from the queues whose consumers have gained credit. The queues take turns going first,
+        because one queue may use up the channel's whole prefetch limit.
+        """
         queues, self._to_feed = list(self._to_feed), {}
         self._turn = (self._turn + 1) % len(queues)
         for queue in queues[self._turn :] + queues[: self._turn]:

@@ -122,7 +122,9 @@ class AmqpContext:
 
 
 class Progress:
-    """Counts work that completes in order, and lets callers wait for all work that has begun so far."""
+    """Counts how many operations have begun and how many have finished, so that a caller can wait for all that have
+    begun so far. The operations must finish in order.
+    """
 
     def __init__(self) -> None:
         self.begun = 0

@@ -30,7 +30,7 @@ from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
 from raftmq.protocols.amqp.x_death import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 
 _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES": "delivery_limit"}
-"""The ``x-death`` reason for each reason of parking. Any other reason counts as "rejected"."""
+"""The ``x-death`` reason for each reason why a message is parked. Any other reason counts as "rejected"."""
 
 
 class DeadLetterRoutes:

@@ -45,7 +45,9 @@ _DEPTH_MAX = 2**62
 
 
 def own_name(name: str) -> str:
-    """Return the raftmq topic or exchange name for an AMQP queue or exchange in the virtual host "/"."""
+    """Translate the name of an AMQP queue or exchange in the default virtual host "/" to its raftmq topic or exchange
+    name.
+    """
     return DEFAULT_VHOST.broker_name(name)
 
 
@@ -105,7 +107,7 @@ class Declaration:
         return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
 
     def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
-        """Map a message priority to a record priority of at most `highest`.
+        """Map an AMQP message priority, capped by ``x-max-priority``, to a raftmq record priority from 0 to `highest`.
 
         If the queue has more levels than that, they are spread evenly, and 0 stays below all others.
         """
@@ -322,8 +324,8 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
 
 
 def _is_plain_pattern(key: str) -> bool:
-    """Return whether an AMQP binding key is also a valid pattern in raftmq's native API. If it is not, that must be
-    noted in the binding's stored metadata (its label).
+    """Return whether an AMQP binding key is also a valid topic pattern in raftmq's native API. A binding whose key is
+    not must be marked as such in its stored metadata.
 
     raftmq's own API rejects a word such as ``C#`` as a likely mistake, whereas RabbitMQ matches it literally.
     """

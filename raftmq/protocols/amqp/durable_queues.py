@@ -138,7 +138,9 @@ class Topic(Outbox[_Item]):
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
     def _limits(self) -> tuple[int, int]:
-        """Keep batches within the queue's length limit, because an empty queue accepts a batch of any size."""
+        """Return the maximum number of messages and of bytes in the next batch. A batch must fit the queue's length
+        limit, because an empty queue accepts a batch of any size.
+        """
         settings, record = self._settings(), self._context.cluster.image.topics.get(self._name)
         most, free_bytes = BATCH_MAX, BATCH_BYTES
         if record is not None:
@@ -209,7 +211,7 @@ class Topic(Outbox[_Item]):
                 is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
                 is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
                 if is_refused or not error.retriable:
-                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may be spent
+                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may have been used
                     raise
                 await self._pause(error, tries)
 
@@ -225,7 +227,7 @@ class Topic(Outbox[_Item]):
     # -- consuming ---------------------------------------------------------------------------------------------------
 
     def _only_group(self) -> GroupId | None:
-        """Return the Raft group of the only partition, or None if the topic has several."""
+        """Return the Raft group of the topic's partition if it has exactly one, and otherwise None."""
         partitions = self._record().partitions
         return partitions[0].group if len(partitions) == 1 else None
 

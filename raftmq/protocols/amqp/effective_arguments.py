@@ -18,7 +18,7 @@ from raftmq.protocols.amqp.declarations import Declaration
 
 @frozen
 class EffectiveDeclaration(Declaration):
-    """A declaration whose `arguments` include those of a policy."""
+    """A queue declaration whose `arguments` are merged with those of the policy that applies to the queue."""
 
     declared: Declaration = field(kw_only=True)
 

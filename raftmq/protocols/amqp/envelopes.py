@@ -124,7 +124,7 @@ class Envelope:
         return self.raw_key.decode(errors="replace")
 
     def further_keys(self, *names: str) -> list[str]:
-        """Return the additional routing keys in the named headers, CC and BCC."""
+        """Return the additional routing keys that the message lists in the headers `names` ("CC", "BCC" or both)."""
         lists = [self.headers.get(name, []) for name in names]
         if not all(isinstance(keys, list) for keys in lists):
             raise precondition_failed("invalid message: the headers CC and BCC must be lists of routing keys")

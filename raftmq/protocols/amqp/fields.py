@@ -51,7 +51,9 @@ def read_long(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def entries_of(table: bytes) -> Entries:
-    """Split a table that has no length prefix. If a name is repeated, the last value wins."""
+    """Split an encoded AMQP field table, given without its length prefix, into names and encoded values. If a name is
+    repeated, the last value wins.
+    """
     entries, at = {}, 0
     while at < len(table):
         name, begin = read_short(table, at)

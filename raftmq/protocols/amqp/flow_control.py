@@ -65,7 +65,9 @@ class FlowControl(asyncio.Protocol):
             )
 
     def send_on(self, size: int) -> None:
-        """Record that a reserved message is now in flight to its queues."""
+        """Account for a fully received message of `size` bytes as in flight to its queues instead of reserved, and
+        pause reading if too much is in flight.
+        """
         self._reserved -= size
         self._held += size
         if self._held > HELD_BYTES:
@@ -79,8 +81,9 @@ class FlowControl(asyncio.Protocol):
             self._regulate()
 
     def hold(self, size: int) -> None:
-        """Add `size` to the bytes of frames that wait to be handled, and pause or resume reading. `size` may be
-        negative."""
+        """Add `size`, which may be negative, to the bytes of unprocessed frames, and pause or resume reading from the
+        socket accordingly.
+        """
         self._held += size
         if self._held > HELD_BYTES or not self.is_reading:
             self._regulate()

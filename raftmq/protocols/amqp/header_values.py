@@ -29,7 +29,8 @@ def default_type(value: bytes) -> str:
 
 
 def to_header(written: bytes) -> tuple[str, bytes] | None:
-    """Convert a valid encoded AMQP field value to its AMQP type codes and the bytes of a record header.
+    """Convert a valid encoded AMQP field value to a record header value. Return the AMQP type codes that are needed to
+    convert it back, and the value.
 
     Return None if the conversion would lose information.
     """

@@ -70,13 +70,15 @@ class Source(Protocol):
         """
 
     async def leave(self, worker: str) -> None:
-        """Cancel this worker's pending ``receive`` call on the source."""
+        """Cancel the pending ``receive`` call of `worker`, which identifies this node's consumers of the queue."""
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         """Settle messages, and return how many of their leases had expired. This is safe to repeat."""
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
-        """Extend the leases of messages. Each token stands for all messages that were leased in the same call."""
+        """Extend the leases of unacknowledged messages. One lease token is enough for all messages that the same
+        ``receive`` call returned.
+        """
 
     async def flush(self) -> None:
         """Wait until all messages that were published through this node have reached the queue."""
@@ -178,7 +180,8 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _gathered(self) -> None:
-        """Delay the next call while all consumers are busy, so that settlements and leases form larger batches.
+        """Briefly delay the next broker call while all consumers are busy, so that it carries more acknowledgements and
+        fetches more messages.
 
         Acknowledgements arrive one by one, and a call costs as much as a hundred messages within it.
         """
@@ -205,7 +208,7 @@ class LeasedQueue(Queue):
         received = None
         if self._has_backlog and self._can_carry_acks():
             with suppress(RaftmqError):  # both are then retried separately
-                received = await self._along_with_acknowledgements(call)
+                received = await self._receive_with_acks(call)
         if received is None:
             self._has_backlog, self._is_waiting = False, True
             self._send_settlements()
@@ -220,12 +223,12 @@ class LeasedQueue(Queue):
             self.feed()
 
     def _pace(self, received: ReceiveResult) -> None:
-        """Set how many messages to prefetch, based on the rate at which this node's consumers have been taking them.
-        The aim is enough messages for half of `SURPLUS_S` seconds.
+        """Adjust how many messages to prefetch, so that they last this node's consumers about `SURPLUS_S` / 2 seconds
+        at their current rate.
 
         Consumers then do not wait for the disks, and there are fewer calls. This needs a backlog deep enough that no
-        other node runs short. It is off where a client could observe it: when a particular message must come next, or
-        when a delivery would be counted although this node died before making it.
+        other node runs out of messages. It is off where a client could observe it: when a particular message must come
+        next, or when a delivery would be counted although this node died before making it.
         """
         now = asyncio.get_running_loop().time()
         expected = int(self._taken * SURPLUS_S / 2 / max(0.001, now - self._received_s))
@@ -241,9 +244,7 @@ class LeasedQueue(Queue):
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
-    async def _along_with_acknowledgements(
-        self, call: Callable[[int, list[bytes]], Awaitable[ReceiveResult]]
-    ) -> ReceiveResult:
+    async def _receive_with_acks(self, call: Callable[[int, list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
         """Lease new messages and send pending acknowledgements in one broker call, which needs only one log entry.
 
         It does not wait for messages, which would delay the acks.
@@ -255,7 +256,7 @@ class LeasedQueue(Queue):
             except BaseException:
                 self._settlements.setdefault(Settlement.ACK, []).extend(messages)
                 raise
-            self._is_safe(Settlement.ACK, messages, received.late)
+            self._forget_leases(Settlement.ACK, messages, received.late)
             self._settled.reach(begun)
             return received
 
@@ -296,7 +297,9 @@ class LeasedQueue(Queue):
             self._leaving = self._leaving or self._context.spawn(self._leave())
 
     async def _leave(self) -> None:
-        """Cancel the pending receive call, so that another worker can become the queue's active one."""
+        """Cancel the pending receive call after the last local consumer has left, so that a consumer on another node
+        can become the single active consumer.
+        """
         try:
             if not self._is_waiting:
                 await self._settled.caught_up()  # the next worker starts with the requeued messages
@@ -355,9 +358,9 @@ class LeasedQueue(Queue):
             late = await self._retry(lambda: self.source.settle(settlement, tokens), lambda: not self.is_gone)
         except RaftmqError as error:
             late = 0 if isinstance(error, NotFound) else len(tokens)
-        self._is_safe(settlement, messages, late or 0)
+        self._forget_leases(settlement, messages, late or 0)
 
-    def _is_safe(self, settlement: Settlement, messages: Sequence[Message], late: int) -> None:
+    def _forget_leases(self, settlement: Settlement, messages: Sequence[Message], late: int) -> None:
         """Stop tracking the leases of messages whose acknowledgement, rejection or requeue has been confirmed.
 
         `late` is the number of leases that had already expired.
@@ -426,7 +429,7 @@ class LeasedQueue(Queue):
         try:
             if self._expects_get and self._can_carry_acks():
                 with suppress(RaftmqError):  # both are then retried separately
-                    received = await self._along_with_acknowledgements(receive)
+                    received = await self._receive_with_acks(receive)
         finally:
             self._send_settlements()
         received = received or await self._retry(call, lambda: not self.is_gone) or ReceiveResult([], 0)

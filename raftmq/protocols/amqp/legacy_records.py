@@ -30,7 +30,7 @@ def legacy_headers(envelope: Envelope) -> list[Header]:
 
 
 def _repeated(envelope: Envelope) -> list[Header]:
-    """Return the entries of the AMQP header table that the legacy format also stores as record headers."""
+    """Return the AMQP headers that the legacy record format duplicates as plain record headers."""
     found = []
     for name, value in envelope.headers.items():
         if isinstance(value, bool):
@@ -54,7 +54,8 @@ def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
 
 
 def legacy_layout(envelope: Envelope) -> Layout:
-    """Return the parts of a legacy-format AMQP message that its other record headers do not hold.
+    """Return the exchange, header types and remaining properties of a legacy-format AMQP message, which only its "amqp"
+    record header holds.
 
     They are needed to rebuild the message if the record's headers have changed.
     """

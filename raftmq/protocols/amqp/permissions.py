@@ -1,4 +1,6 @@
-"""The permissions that AMQP methods need. Each is expressed as a broker call that needs the same permission."""
+"""The permissions that AMQP methods need. Each is represented by a broker request with the same ACL requirements, which
+is authorized but not executed.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
 
 class Permission:
-    """A broker call that the client must be allowed to make. `queue` is the queue that it is about, if any."""
+    """A required permission, represented by a broker request that the client must be authorized for. `queue` is the
+    queue concerned, if any.
+    """
 
     __slots__ = ("method", "queue", "request")
 

@@ -39,13 +39,13 @@ class Message:
     token: bytes = b""
     """The token that identifies its lease."""
     place: Any = None
-    """State that belongs to its queue."""
+    """Per-message state that only the message's queue uses."""
     too_late: Callable[[], None] | None = None
     """This is called if its acknowledgement arrived after the lease had expired."""
 
 
 class Receipt:
-    """Tracks a published message until all of its queues have it.
+    """Tracks a published message until each destination queue has accepted or rejected it, so that it can be confirmed.
 
     The creator calls ``done`` once, and so does each queue that has incremented `left`. The last call invokes `ended`.
     """
@@ -142,7 +142,9 @@ class Queue(ABC):
 
     @abstractmethod
     async def count(self, *, is_use: bool = False) -> int:
-        """Return the number of ready messages. With `is_use`, also restart the ``x-expires`` timer."""
+        """Return the number of ready messages. With `is_use`, the call counts as a use of the queue and restarts its
+        ``x-expires`` timer.
+        """
 
     @abstractmethod
     async def purge(self) -> int:

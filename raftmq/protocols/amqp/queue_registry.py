@@ -56,7 +56,7 @@ CATCH_UP_MS = 1_000
 
 
 def is_generated(name: str) -> bool:
-    """Return whether the server generated this name. Such names cannot be guessed."""
+    """Return whether this is a server-generated queue name. Such names are random and cannot be guessed."""
     return _GENERATED_NAME.fullmatch(local_name(name)) is not None
 
 
@@ -123,7 +123,8 @@ class Queues:
         return with_matching_policy(self._context.cluster.image, key, declared)
 
     def _home(self, key: str) -> Home | None:
-        """Return the node and declaration of a transient queue on another node, or None if it is unknown.
+        """Return the node that hosts the remote transient queue `key`, with the queue's declaration, or None if the
+        queue is unknown.
 
         A reply queue may be needed before its node has announced it, so the node is also read from a generated name.
         """
@@ -147,7 +148,7 @@ class Queues:
         return queue
 
     async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
-        """Look up a queue. Unlike ``known``, confirm with its node that a remote transient queue still exists.
+        """Look up a queue by name. For a transient queue on another node, ask that node whether it still exists.
 
         With `is_expected`, first catch up with the controller if the name is unknown, because a topic may just have
         been created.
@@ -242,7 +243,8 @@ class Queues:
         return False
 
     async def bind(self, queue: MemoryQueue, text: str, *, is_bound: bool) -> None:
-        """Add or remove a binding of a transient queue. The binding is serialized by ``directory.binding_text``.
+        """Add (`is_bound`) or remove a binding of a transient queue, and announce that to the other nodes. `text` is
+        the serialized binding.
 
         Raise PreconditionFailed at the node's limit.
         """

@@ -52,10 +52,10 @@ UNVERIFIED_USER = "raftmq-unverified-user-id"
 PROPERTIES_BYTES_MAX = 128 * 1024 - 20
 """The properties must fit into one frame of the size that clients accept."""
 _SPARE_BYTES = 4_096
-"""Room that a record from another protocol leaves for headers that are added later, such as ``x-death``."""
+"""Space that a record from another protocol leaves for headers that are added later, such as ``x-death``."""
 _LIST_BYTES_MIN = 1_024
 _TABLE_HEADERS_MAX = 220
-"""A table becomes at most this many record headers, which leaves room for the properties and a dead letter's."""
+"""A table becomes at most this many record headers, so that the properties and dead-letter headers still fit."""
 _ROUTE_AND_PROPERTIES = {ROUTING_KEY: "routing_key"} | {header: name for name, header in PROPERTY_HEADERS.items()}
 _NO_TABLE = TableLayout({})
 
@@ -81,8 +81,8 @@ def written_record(
 ) -> bytes:
     """Serialize a message as one record of a ``RecordSet``.
 
-    The seal vouches for a ``user_id`` and for a dead letter's origin. Pass `seals` only if the former has been
-    verified, and the envelope comes from ``x_death.from_client`` or ``x_death.for_queue``.
+    The broker's signature (seal) authenticates a ``user_id`` and a dead letter's origin. Pass `seals` only if the
+    former has been verified, and the envelope comes from ``x_death.from_client`` or ``x_death.for_queue``.
 
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.
@@ -103,7 +103,7 @@ def written_record(
 
 
 def key_of(envelope: Envelope) -> bytes | None:
-    """Return the key of a message's record, or None if it has none."""
+    """Return the record key that a message sets in its "raftmq-key" header, or None if it has none."""
     key = envelope.headers.get(KEY)
     return key.encode() if isinstance(key, str) else key if isinstance(key, bytes) else None
 
@@ -126,7 +126,9 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
 
 
 def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
-    """Convert an AMQP header table to a serialized record key and headers, plus the layout needed to restore it."""
+    """Convert an AMQP header table to a record's key and headers. Return the type and position information that is
+    needed to convert them back, and their serialized form.
+    """
     entries = fields.entries_of(table)
     if len(fields.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
         return TableLayout({}, ((0, table),)), b""
@@ -210,7 +212,9 @@ _cached_envelope = lru_cache(256)(_envelope)
 
 
 def _restored(headers: list[Header], key: bytes | None, is_tombstone: bool, queue: str) -> Envelope | None:
-    """Return the envelope of a record that began as an AMQP message, or None for any other record."""
+    """Rebuild the exchange, routing key and properties of a record that was published over AMQP, or return None for any
+    other record.
+    """
     if (legacy := legacy_envelope(headers)) is not None:
         if key is None and not is_tombstone and headers == _content(legacy_headers(legacy)):
             return legacy
@@ -258,8 +262,9 @@ def _assembled(
 
 
 def _table(layout: TableLayout, values: dict[str, bytes], other: list[Header], max_bytes: int) -> bytes:
-    """Encode an AMQP header table of at most `max_bytes`. The headers in `other`, and those that do not fit, are listed
-    under the entry `OTHER_HEADERS`."""
+    """Encode record headers as an AMQP header table of at most `max_bytes`. Headers that cannot be represented
+    (`other`) or do not fit are summarized in a single entry named `OTHER_HEADERS`.
+    """
     entries: list[tuple[Header, bytes]] = []
     for header in values.items():
         name, value = header

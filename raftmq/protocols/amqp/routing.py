@@ -27,7 +27,7 @@ FRESH_S = 1.0
 
 @frozen
 class Route:
-    """The queues that receive a message, and how to publish to them."""
+    """The result of routing a message: its destination queues, or the reason why it is rejected."""
 
     targets: tuple[Target, ...]
     is_internal: bool = False
@@ -170,7 +170,9 @@ class Routes:
     def _through(
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
     ) -> tuple[Route, bool]:
-        """Return the route through an exchange, and whether it depends on the headers."""
+        """Route a message through the exchange `name`. Return its destination queues, and whether a headers exchange
+        took part in choosing them.
+        """
         headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
         found = self.router().route(name, keys[0], headers, keys[1:])
         reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
@@ -187,7 +189,9 @@ class Routes:
         return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues))
 
     def with_overflow_policy(self, key: str, queue: Target) -> Target:
-        """Return the target to which messages for `queue` are published."""
+        """Return `queue`, wrapped to dead-letter the messages that it rejects if its overflow policy is
+        ``reject-publish-dlx``.
+        """
         if queue.declared.dead_letters_overflow:
             return DeadLettersOverflow(key, queue, self._queues.route_dead_letter)
         return queue

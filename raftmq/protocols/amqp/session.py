@@ -38,7 +38,9 @@ _USES = (
 
 
 class Session(ClientContext):
-    """The client context of one AMQP connection. `caller` is the principal of the client's certificate."""
+    """The authentication state, virtual host and broker access of one AMQP connection. `caller` is the principal of the
+    client's certificate.
+    """
 
     def __init__(self, context: AmqpContext, host: str, caller: Caller, *, accepts_passwords: bool) -> None:
         super().__init__(context.calls, context.call_counts, host, caller)
@@ -113,7 +115,7 @@ class Session(ClientContext):
         return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
 
     def is_secret_name(self, queue: str) -> bool:
-        """Return whether any client that knows this queue's name may use the queue without an ACL.
+        """Return whether `queue` is exempt from ACL checks because its name is a secret that only its users know.
 
         That holds for the unguessable names that the server generates for transient queues. It does not hold for
         durable queues, which are topics: every user who may describe topics can list their names.
@@ -141,7 +143,7 @@ class Session(ClientContext):
         return self.is_secret_name(name) or super().sees(resource, name)
 
     async def require_audited(self, permission: Permission, *more: Permission) -> None:
-        """Raise RaftmqError unless the client has all of these permissions.
+        """Raise RaftmqError unless the client has all of these permissions, and write a denial to the audit log.
 
         A denial is counted and audited as a failed call of the first permission's method.
         """

@@ -78,7 +78,7 @@ class Topology:
         self._gossip = gossip
         self._queues = queues
 
-    async def _known_everywhere(self) -> None:
+    async def _wait_for_propagation(self) -> None:
         """Wait until all reachable nodes have the controller's current metadata."""
         await self._cluster.catch_up(CATCH_UP_MS)
         await self._gossip.sync(self._cluster.image.version)
@@ -106,7 +106,7 @@ class Topology:
         return found
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
-        """Return the topic `key` if it was kept after its AMQP queue was deleted, or None otherwise."""
+        """Return the topic `key` if it has outlived its deleted AMQP queue, and otherwise None."""
         topic = self._cluster.image.topics.get(key)
         return topic if topic is not None and shared_queues.was_deleted(topic, GROUP) else None
 
@@ -121,12 +121,12 @@ class Topology:
         while True:
             queue = await self._queues.find(key, is_expected=False) if session.sees(Resource.TOPIC, key) else None
             if queue is not None and (topic := self._deleted_topic(key)) is not None:
-                await self._declare_again(session, topic, wanted)
+                await self._redeclare(session, topic, wanted)
                 continue
             if queue is not None:
                 _require_unlocked(queue, session, wanted)
                 declarations.expect_same(queue.declared, wanted, session.vhost)
-                await self._keep_messages(session, key)
+                await self._create_group_early(session, key)
                 return queue
             if is_named and wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"queue name '{wanted.name}' contains reserved prefix 'amq.*'")
@@ -145,11 +145,11 @@ class Topology:
         request = queue_creation(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
             await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
-        await self._known_everywhere()
+        await self._wait_for_propagation()
 
-    async def _keep_messages(self, session: Session, key: str) -> None:
-        """Create the queue group "amqp" early if acknowledgements over other protocols could otherwise remove messages
-        before AMQP consumers have received them.
+    async def _create_group_early(self, session: Session, key: str) -> None:
+        """Create the queue group "amqp" on a topic now, instead of for its first AMQP consumer, if messages could
+        otherwise be deleted once consumers of other protocols have acknowledged them.
 
         A user who may not consume the queue has no use for a group, and must not make the log grow with one.
         """
@@ -166,7 +166,7 @@ class Topology:
         await self._cluster.catch_up(CATCH_UP_MS)
         if (topic := self._topic_without_group(key)) is not None and not self._deleted_topic(key):
             await self._set_group(session, topic, declared_of(topic).original)
-            await self._known_everywhere()
+            await self._wait_for_propagation()
 
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
         is_own = shared_queues.was_created_by(topic, GROUP)
@@ -176,11 +176,11 @@ class Topology:
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
         await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
 
-    async def _declare_again(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
-        """Redeclare a queue that was deleted while its topic was kept.
+    async def _redeclare(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
+        """Recreate a deleted AMQP queue on its former topic, which still exists.
 
-        The tombstone is removed last. Until then the queue does not exist for clients, so nothing is confirmed before
-        each partition knows where the new group starts, and an interrupted declaration is simply repeated.
+        The tombstone is removed last. Until then the queue does not exist for clients, so no publish is confirmed
+        before each partition knows where the new group starts, and an interrupted declaration is simply repeated.
         """
         is_own = shared_queues.was_created_by(topic, GROUP)
         declarations.expect_same(
@@ -192,7 +192,7 @@ class Topology:
             raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
         elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
-        await self._known_everywhere()
+        await self._wait_for_propagation()
         await elevated.change(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
         request = admin_pb2.AlterTopicRequest(
             name=topic.name, amqp_settings=wanted.label if is_own else "", expected_version=topic.version
@@ -201,7 +201,7 @@ class Topology:
             request.unused.FromMilliseconds(life_ms)
         with suppress(UnexpectedVersion):  # the caller checks the topic again
             await elevated.change(rpc.ALTER_TOPIC, request)
-        await self._known_everywhere()
+        await self._wait_for_propagation()
 
     async def purge_queue(self, session: Session, name: str) -> int:
         """Remove the messages that are ready for AMQP consumers, and return their number."""
@@ -250,7 +250,7 @@ class Topology:
             sources = self._sources(topic=queue.key)
             with suppress(UnknownTopic):
                 await session.change(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP))
-            await self._known_everywhere()
+            await self._wait_for_propagation()
             await self.unbound(sources)
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ class Topology:
         exchange = await self._exchange(key)
         if exchange is None and name in BUILT_IN:
             await self._implicit.call(rpc.DECLARE_EXCHANGE, _request(key, Declaration(name, type=BUILT_IN[name])))
-            await self._known_everywhere()
+            await self._wait_for_propagation()
             exchange = await self._exchange(key)
         if exchange is None:
             raise not_found("exchange", name, vhost)
@@ -293,7 +293,7 @@ class Topology:
             request.alternate_exchange = alternate if alternate in exchanges and alternate != key else ""
             with suppress(AlreadyExists):
                 await session.change(rpc.DECLARE_EXCHANGE, request)
-            await self._known_everywhere()
+            await self._wait_for_propagation()
         present = await self._present(session.vhost, wanted.name)
         known = exchange_of(present)
         if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
@@ -316,7 +316,7 @@ class Topology:
         sources = self._sources(exchange=exchange.name)
         with suppress(UnknownExchange):
             await session.change(rpc.DELETE_EXCHANGE, request)
-        await self._known_everywhere()
+        await self._wait_for_propagation()
         await self.unbound(sources)
 
     def _has_bindings(self, exchange: ExchangeRecord) -> bool:
@@ -343,7 +343,7 @@ class Topology:
                     await self._implicit.call(rpc.DELETE_EXCHANGE, request)
                 except RaftmqError:
                     return
-                await self._known_everywhere()
+                await self._wait_for_propagation()
 
     # -- bindings ----------------------------------------------------------------------------------------------------
 
@@ -386,12 +386,12 @@ class Topology:
             change.binding.CopyFrom(wire_binding(binding))
             with suppress(UnknownBinding):
                 await session.change(method, change)
-            await self._known_everywhere()
+            await self._wait_for_propagation()
             await self.unbound(() if is_bound else [source.name])
 
 
 def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
-    """Return the request that creates a durable queue as the topic `key`."""
+    """Build the CreateTopic request for a durable queue, which is stored as the topic `key`."""
     request = admin_pb2.CreateTopicRequest(
         name=key, partitions=1, max_batch_bytes=batch_bytes_max(cluster_version), amqp_settings=wanted.label
     )

@@ -39,14 +39,18 @@ def for_client(envelope: Envelope) -> Envelope:
 
 
 def for_queue(dead_letter: Envelope, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> Envelope:
-    """Mark a dead letter's ``x-death`` history as valid in `queue`, to which the broker is sending the message."""
+    """Return a dead letter's envelope with an internal header that marks its ``x-death`` history as written by the
+    broker for the destination `queue`.
+    """
     return dead_letter.changed(headers={VALID_IN: vhost.broker_name(queue)})
 
 
 def dead_letter_envelope(
     envelope: Envelope, queue: str, reason: str, exchange: str, key: str | None, vhost: VirtualHost = DEFAULT_VHOST
 ) -> tuple[Envelope, list[str]]:
-    """Return a dead letter's envelope and its additional routing keys. If `key` is None, it keeps its routing keys."""
+    """Build the envelope with which a message is dead-lettered, with an updated ``x-death`` header. Return it with the
+    additional routing keys. `key` is the dead-letter routing key, or None to keep the message's own keys.
+    """
     copies = envelope.headers.get("CC")
     keys = [one for one in copies if isinstance(one, str)] if isinstance(copies, list) else []
     death: dict[str, Any] = {
@@ -84,8 +88,9 @@ def _deaths(envelope: Envelope) -> list[dict[str, Any]]:
 
 
 def closes_cycle(dead_letter: Envelope, queue: str) -> bool:
-    """Detect a dead-letter cycle: return whether the message has left `queue` before, and no client has rejected it
-    since."""
+    """Return whether dead-lettering a message to `queue` would form a cycle: it was dead-lettered from that queue
+    before, and no client has rejected it since.
+    """
     for death in _deaths(dead_letter):
         if death.get("reason") == REJECTED:
             return False

@@ -103,7 +103,9 @@ def bindings_of(rule: Rule) -> Iterator[AclBinding]:
 
 
 def needs_no_rule(binding: AclBinding) -> bool:
-    """Return whether a binding allows what every user may do: idempotent writes, and transactional ids of their own."""
+    """Return whether an ACL binding is redundant in raftmq, where every user may write idempotently and use their own
+    transactional ids.
+    """
     return binding.permission_type == PermissionType.ALLOW and (
         binding.resource_type == ResourceType.TRANSACTIONAL_ID or binding.operation == AclOperation.IDEMPOTENT_WRITE
     )

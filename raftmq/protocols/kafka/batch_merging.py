@@ -46,7 +46,9 @@ class Appends:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def append(self, request: broker_pb2.ProduceRequest, session: Session, within_ms: int) -> Appended:
-        """Append a batch. This can raise RaftmqError."""
+        """Append a Produce request's batch, possibly merged with other small batches for the same partition. This can
+        raise RaftmqError.
+        """
         key = id(session), request.topic, request.partition
         waiting = self._waiting.get(key)
         if waiting is None:

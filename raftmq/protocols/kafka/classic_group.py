@@ -92,7 +92,7 @@ class ClassicGroup:
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def promise(self, member_id: str, now: float, session_s: float) -> None:
-        """Reserve `member_id` for a client's next JoinGroup request.
+        """Reserve a newly issued member id, so that the client can join with it within `session_s` seconds.
 
         The client is not a member yet, so a lost response does not leave a stale member in the group.
         """
@@ -128,7 +128,9 @@ class ClassicGroup:
     def sync(
         self, member_id: str, instance_id: str | None, generation: int, shares: Mapping[str, bytes], now: float
     ) -> asyncio.Future[bytes]:
-        """Return a future of the member's assignment, which the leader provides. This can raise GroupError."""
+        """Handle SyncGroup, and return a future that completes with the member's assignment once the group's leader has
+        sent it. This can raise GroupError.
+        """
         member = self.heartbeat(member_id, instance_id, generation, now)
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         if self.state is State.STABLE:

@@ -120,7 +120,8 @@ async def _alter_each(
     session: Session,
     changes_of: Callable[[Any, broker_pb2.TopicInfo], Changes],
 ) -> Response:
-    """Alter the configs of each topic. `changes_of` returns the changes for a resource and the topic as it is now.
+    """Apply an AlterConfigs or IncrementalAlterConfigs request to each topic in it. `changes_of` computes the new
+    config values from the request's entry and the current topic.
 
     A change is computed from this node's metadata, so it names the topic's version, and is repeated if that is stale.
     """

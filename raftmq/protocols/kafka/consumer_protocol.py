@@ -133,7 +133,7 @@ class MemberHandlers:
         }
 
     def _client(self, request: requests.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
-        """Update the member's cached fields.
+        """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
 
         The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
         replace its successor.

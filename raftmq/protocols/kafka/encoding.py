@@ -228,7 +228,7 @@ def _array_reader(read_item: Read, flexible: bool) -> Read:
         count, at = read_size(data, at)
         if count < 0:
             return None, at
-        if count > len(data) - at:  # each item has a byte at least
+        if count > len(data) - at:  # each item takes at least one byte
             raise Malformed(f"an array declares {count} items, but only {len(data) - at} bytes remain")
         _items.left -= count
         if _items.left < 0:

@@ -36,8 +36,9 @@ KEYS_FROM = 4
 
 
 def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | None:
-    """Return the Raft group of the partition of the internal `topic` that holds `name`, or None if there is no topic
-    yet."""
+    """Return the Raft group that coordinates the consumer group or transactional id `name`, by hashing the name to a
+    partition of the internal `topic`. Return None if that topic does not exist yet.
+    """
     found = image.topics.get(topic)
     return None if found is None else found.partitions[partition_for_key(name.encode(), len(found.partitions))].group
 

@@ -22,7 +22,9 @@ _SIZE_BYTES = 4
 
 
 class FrameReader:
-    """Reads length-prefixed requests. `most` returns the current size limit, and is called for each length prefix."""
+    """Reads length-prefixed Kafka requests from a stream. The callback `most` returns the maximum request size, and is
+    called for each request.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, budget: MemoryBudget, most: Callable[[], int]) -> None:
         self._reader = reader

@@ -27,7 +27,7 @@ CHANGE_WITHIN_MS = 5_000
 
 
 class GroupName(str):
-    """The name of a group that the client is authorized for.
+    """A consumer group name that has passed the client's authorization check.
 
     Only `authorized_group` turns a client's string into one, so that no client learns which groups exist before it is
     authorized.
@@ -37,7 +37,9 @@ class GroupName(str):
 
 
 def authorized_group(method: Rpc[RequestT, Any], request: RequestT, session: Session) -> GroupName:
-    """Authorize `request` for `method`, and return its group. The error is the same whether or not the group exists."""
+    """Check that the client may call `method` with `request`, and return the request's consumer group name. A denial
+    does not reveal whether the group exists.
+    """
     session.authorize(method, request)
     return GroupName(cast(Any, request).group)
 
@@ -68,7 +70,9 @@ class GroupCoordinators:
         return at is not None and self._view.local_partitions.leads(at)
 
     def term(self, name: str) -> Term:
-        """Return the term in which this node coordinates the group. Raise GroupError if it does not."""
+        """Return the Raft term in which this node is the coordinator of the consumer group. Raise GroupError if it is
+        not the coordinator.
+        """
         if not is_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)

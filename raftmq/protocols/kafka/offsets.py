@@ -150,7 +150,8 @@ class OffsetHandlers:
     async def _commit(
         self, commit: groups_pb2.CommitOffsetsRequest, session: Session, stale: ErrorCode
     ) -> dict[tuple[str, int], ErrorCode]:
-        """Commit, and return the error codes of the rejected offsets.
+        """Commit a consumer group's offsets, and return the error code of each (topic, partition) whose offset was
+        rejected.
 
         Without `rewind`, or before cluster version 8, a non-member moves an offset backwards by resetting the group,
         which also overrides the offsets of open transactions. This can raise RaftmqError.
@@ -185,7 +186,8 @@ class OffsetHandlers:
         commit: groups_pb2.CommitOffsetsRequest,
         request: requests.OffsetCommit | requests.TxnOffsetCommit,
     ) -> ErrorCode:
-        """Add the committing member, if any, to `commit`, and return the error code for a stale member.
+        """Validate the sender of an offset commit, and copy its member id and generation into `commit`. Return the
+        error code to report if the member turns out to be stale.
 
         Raise GroupError if the sender may not commit. The coordinator's log holds the members and their generation, and
         checks them. A commit that arrives while the group has another coordinator, or none, is therefore forwarded:

@@ -133,7 +133,8 @@ class RecordHandlers:
         return appended
 
     def _fill(self, produce: broker_pb2.ProduceRequest, batch: types_pb2.RecordBatch) -> None:
-        """Put the batch into `produce`: unchanged if all nodes can read Kafka's format, and otherwise converted.
+        """Put a Kafka record batch into the broker request `produce`. It is converted to raftmq's format unless all
+        nodes can read Kafka's.
 
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
         others.
@@ -259,8 +260,9 @@ async def each_partition(
 
 
 def _is_plain(record: types_pb2.Record) -> bool:
-    """Return whether a Kafka record can be stored as a native record unchanged. Kafka allows more headers and
-    timestamps."""
+    """Return whether a Kafka record can safely be passed on as a native raftmq record: it has no headers, and its
+    timestamp is in raftmq's range. Kafka's limits on both are looser.
+    """
     return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
 
 

@@ -30,7 +30,9 @@ _SIZE = struct.Struct(">i")
 
 
 def _feature(low: int, high: int) -> bytes:
-    """Encode Kafka's feature list with the single feature ``transaction.version`` and its two version bounds."""
+    """Encode a feature list for the ApiVersions response, whose only entry is ``transaction.version`` with the levels
+    `low` and `high`.
+    """
     name = b"transaction.version"
     return bytes([2, len(name) + 1]) + name + struct.pack(">hhx", low, high)
 

@@ -19,7 +19,7 @@ Response = Mapping[str, Any]
 
 
 class PendingStarts:
-    """Counts a connection's tasks that were created in this event loop iteration and start in the next one.
+    """Tracks whether a connection has request tasks that were created but have not started to run yet.
 
     Work that started immediately would overtake them.
     """

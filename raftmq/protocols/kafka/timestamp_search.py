@@ -1,9 +1,9 @@
 """Finds records by timestamp for ListOffsets. The log indexes only append times, so this module scans the records.
 
-Timestamps can be in any order, because events arrive late and history is replayed. Only one bound holds: a record is
-not stamped much later than it was appended. A binary search, which reads one batch per step, skips the records that
-were appended too early to match, and a scan from there finds the first match. The scan leaves a `TimeIndex` behind, so
-later searches skip what cannot match, and one that has timed out resumes where it stopped.
+Timestamps can be in any order, because events arrive late and history is replayed. Only one bound holds: a record's
+timestamp is not much later than its append time. A binary search, which reads one batch per step, skips the records
+that were appended too early to match, and a scan from there finds the first match. The scan leaves a `TimeIndex`
+behind, so later searches skip what cannot match, and one that has timed out resumes where it stopped.
 
 The record with the highest timestamp can be anywhere, so that search reads every batch once.
 """
@@ -34,7 +34,9 @@ returns at least one batch if any exists."""
 
 
 class _Span(NamedTuple):
-    """The offsets from `begin` up to `end`, whose records have no timestamp above `latest_ms`."""
+    """An entry of the timestamp index: no record in the offset range [`begin`, `end`) has a timestamp above
+    `latest_ms`.
+    """
 
     begin: Offset
     end: Offset
@@ -64,7 +66,9 @@ class TimeIndex:
         return offset
 
     def add(self, span: _Span) -> None:
-        """Add the parts of `span` that the index does not cover yet."""
+        """Add a scanned offset range and its highest timestamp to the index, except for the parts that are already
+        covered.
+        """
         spans, begin = self._spans, span.begin
         while begin < span.end:
             at = bisect_right(spans, begin, key=_BEGIN)
@@ -114,7 +118,7 @@ async def first_since(
     """Return the offset and timestamp of the first record in [`start`, `end`) at or after `at_ms`, or None.
 
     `by_log` means that the topic uses LogAppendTime. Otherwise `index` is used and extended, and the result is exact
-    unless a record is stamped more than `ahead_ms` after its append time.
+    unless a record's timestamp is more than `ahead_ms` after its append time.
     """
     if by_log or index is None:
         index = TimeIndex()
@@ -130,7 +134,8 @@ async def first_since(
 
 
 async def _first_candidate(read: Read, low: Offset, high: Offset, since_ms: int, by_log: bool) -> Offset:
-    """Return an offset before which all records were appended before `since_ms`.
+    """Find by binary search the offset at which a timestamp scan should start. All records before it were appended
+    before `since_ms`.
 
     The timestamps of the sampled batches count too, so that the records of a producer whose clock is far ahead are
     found as long as they are in order.
@@ -163,7 +168,9 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
 @dataclass(slots=True)
 class _Newest:
-    """The newest batch, by timestamp, among those scanned up to the offset `scanned_until`. `begin` is -1 if none."""
+    """The progress of a search for a partition's highest timestamp: how far it has scanned, and the offset (`begin`)
+    and timestamp of the best batch so far. `begin` is -1 if there is none.
+    """
 
     scanned_until: Offset
     begin: Offset = Offset(-1)
@@ -219,7 +226,9 @@ def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple
 
 
 def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
-    """Yield the offset and timestamp of the batch's records from `start` on. A gap or unreadable batch has none."""
+    """Yield the offset and timestamp of each record in the batch from offset `start` on. Yield nothing if the batch is
+    corrupt or is only a placeholder for missing offsets.
+    """
     header = types_pb2.BatchHeader.FromString(batch.header)
     if batch.span and header.flags & FLAG_CONTROL:
         return

@@ -73,7 +73,9 @@ _DEFAULT_POLICY = TopicPolicy()
 
 @lru_cache(1_000)
 def kept(text: str) -> Mapping[str, str]:
-    """Parse the Kafka configs that a topic stores as "name=value" words in `TopicSettings.kafka_settings`."""
+    """Parse the "name=value" pairs in `TopicSettings.kafka_settings`, where a topic stores the Kafka configs that
+    raftmq's settings cannot express.
+    """
     words = (word.partition("=") for word in text.split())
     return MappingProxyType({name: value for name, _, value in words})
 
@@ -117,7 +119,7 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
     for name, given in wanted.items():
         stored.pop(name, None)
         if given is None:
-            if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is no error
+            if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is not an error
                 found[_setting(name).name] = _setting(name).default
             continue
         text = ",".join(list_items(given)) if is_list(name) else given.strip()
@@ -174,7 +176,7 @@ def _value(name: str, text: str, replicas: int) -> Value:
         return max(number, 1) if 0 <= number <= setting.high else 0
     if number < (least := 1 if name == LONGEST_LAG else 0):
         raise InvalidArgument(f"{name} must be at least {least}, not {number}")
-    if name == MIN_IN_SYNC:  # Raft needs a majority anyway, and Kafka too asks for no more replicas than there are
+    if name == MIN_IN_SYNC:  # Raft needs a majority anyway, and Kafka also caps this at the replication factor
         return min(max(number, majority(replicas)), replicas)
     if name == LONGEST_LAG and number > AGE_MAX_MS:
         return 0
@@ -251,7 +253,7 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
     for name in (*NAMES, *_OWN):
         setting = _setting(name)
         value = settings.get(setting.name, setting.default)
-        if name in stored and _still_holds(name, stored[name], value, topic):
+        if name in stored and _matches_setting(name, stored[name], value, topic):
             text, is_own = stored[name], True
         else:
             text = _text(name, value) if name in NAMES else setting.text(value)
@@ -270,9 +272,10 @@ def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str,
     return {"name": name, "value": text, "config_source": source, "config_type": kind}
 
 
-def _still_holds(name: str, requested: str, value: Value, topic: broker_pb2.TopicInfo) -> bool:
-    """Return whether the config text that a tool has set, `requested`, still describes the setting's current
-    `value`."""
+def _matches_setting(name: str, requested: str, value: Value, topic: broker_pb2.TopicInfo) -> bool:
+    """Return whether `requested`, the value that a Kafka client once set for a config, still matches the topic's
+    current setting `value` and can be reported back as it was set.
+    """
     if name in OF_COMPACTION and _is_default(name, value) and topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE:
         return True  # it takes effect when the topic becomes compacted
     try:

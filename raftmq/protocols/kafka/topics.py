@@ -204,7 +204,9 @@ def warn_of_two_replicas(topic: str, replicas: int, configs: Mapping[str, str | 
 
 
 def _creation(topic: requests.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
-    """Translate the name, the size and the replica assignment of a new topic. This can raise InvalidArgument."""
+    """Translate a topic in Kafka's CreateTopics to raftmq's request, with its name, partition count, replication factor
+    and replica assignment. This can raise InvalidArgument.
+    """
     if not topic.assignments:
         partitions, replicas = max(topic.num_partitions, 0), max(topic.replication_factor, 0)
         return admin_pb2.CreateTopicRequest(name=topic.name, partitions=partitions, replication_factor=replicas)
@@ -223,7 +225,9 @@ def _creation(topic: requests.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest
 def _assignments(
     wanted: Iterable[requests.CreateTopicsTopicAssignment | requests.CreatePartitionsTopicAssignment],
 ) -> list[admin_pb2.ReplicaAssignment]:
-    """Translate replica assignments. A negative broker id becomes 0, which no node has either."""
+    """Translate Kafka's replica assignments to raftmq's. A negative broker id becomes 0, which is also invalid but fits
+    the unsigned field.
+    """
     return [admin_pb2.ReplicaAssignment(node_ids=[max(node, 0) for node in one.broker_ids or ()]) for one in wanted]
 
 

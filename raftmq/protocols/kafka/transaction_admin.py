@@ -125,20 +125,20 @@ class TransactionToolHandlers:
         }
 
     async def _abort(self, marker: requests.WriteTxnMarkersMarker, session: Session) -> list[Response]:
-        code = await _abort_known(marker, session)
+        code = await _abort_through_coordinator(marker, session)
 
         async def end(topic: str, index: int) -> Response:
-            ended = await self._end_here(marker, topic, index, session) if code is None else code
+            ended = await self._abort_in_partition(marker, topic, index, session) if code is None else code
             return {"partition_index": index, "error_code": ended}
 
         return await each_partition(marker.topics, "partition_indexes", end)
 
-    async def _end_here(
+    async def _abort_in_partition(
         self, marker: requests.WriteTxnMarkersMarker, topic: str, index: int, session: Session
     ) -> ErrorCode:
         """Abort a transaction directly in a partition, without going through its coordinator.
 
-        After data loss no coordinator knows it, so none would ever end it.
+        This is for a transaction that its coordinator has forgotten after data loss, and would never end.
         """
         try:
             async for producer in _producers(session, topic, index, marker.producer_id):
@@ -158,8 +158,10 @@ class TransactionToolHandlers:
         return ErrorCode.NONE
 
 
-async def _abort_known(marker: requests.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
-    """Abort a transaction through its coordinator, in all its partitions. Return None if no coordinator has it open."""
+async def _abort_through_coordinator(marker: requests.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
+    """Abort the transaction that a WriteTxnMarkers entry names, by asking its coordinator, and return the error code.
+    Return None if no coordinator has that transaction open.
+    """
     try:
         session.authorize(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest())
         if marker.transaction_result:

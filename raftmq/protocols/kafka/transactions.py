@@ -143,7 +143,9 @@ class TransactionHandlers:
 async def _take_over(
     begin: transactions_pb2.BeginTransactionRequest, session: Session
 ) -> transactions_pb2.BeginTransactionResponse:
-    """Take over a transactional id. As in Kafka, a producer whose id has expired continues as a new producer."""
+    """Assign a transactional id to this producer, and fence its previous producer. As in Kafka, a producer whose id has
+    expired continues as a new producer.
+    """
     try:
         return await session.call(rpc.BEGIN_TRANSACTION, begin)
     except FencedProducer as error:

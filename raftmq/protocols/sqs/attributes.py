@@ -66,7 +66,7 @@ NAMES = frozenset(
 
 @frozen
 class Queue:
-    """A snapshot of a queue's metadata."""
+    """The metadata of an SQS queue at one moment: its topic, its queue group and its stored SQS attributes."""
 
     topic: TopicRecord
     group: QueueGroupRecord

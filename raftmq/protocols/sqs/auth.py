@@ -49,7 +49,8 @@ class RequestAuthenticator:
         self._watch: asyncio.Task[None] | None = None
 
     async def before_body(self, request: web.BaseRequest, connection: Connection) -> SignedRequest | None:
-        """Check the headers, and raise SqsError or RaftmqError if they show that the client is not admitted.
+        """Check a request's credentials before its body is read. Raise SqsError or RaftmqError if they are missing or
+        malformed, or the access key is unknown.
 
         Return None if the connection identifies the client.
         """
@@ -101,7 +102,7 @@ class RequestAuthenticator:
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = signed.claim.key_id
-                self._watch = self._watch or asyncio.create_task(self._end_withdrawn(), name="sqs-keys")
+                self._watch = self._watch or asyncio.create_task(self._cancel_revoked(), name="sqs-keys")
                 try:
                     return await operation
                 finally:
@@ -114,7 +115,7 @@ class RequestAuthenticator:
                 raise
             raise _unknown_key() from None
 
-    async def _end_withdrawn(self) -> None:
+    async def _cancel_revoked(self) -> None:
         seen = None
         while True:
             if (keys := self._cluster.image.users.keys) is not seen:

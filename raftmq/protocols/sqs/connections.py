@@ -167,7 +167,9 @@ class HttpServer:
         return Connection(self)
 
     def mark_busy(self, connection: Connection) -> None:
-        """Record that a connection has sent an authenticated request. Until then, a new connection may evict it."""
+        """Record that a connection has sent an authenticated request, which protects it from being closed to admit a
+        new connection.
+        """
         self.connections.mark_busy(connection)
         self._busy.add(connection)
 

@@ -168,8 +168,8 @@ def _acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
 
 
 async def _moved(session: Session, source: Queue, move: Move) -> int:
-    """Return how many messages a move task has moved, from the acknowledgements on its source queue since it began.
-    Counting this way needs no metadata change.
+    """Return how many messages a move task has moved, counted as the acknowledgements on its source queue since the
+    task began. This avoids storing the progress in the cluster metadata.
 
     It includes messages that other clients delete.
     """
@@ -276,7 +276,9 @@ class _Run:
             return Session(self._context).elevated(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
         image = self._context.cluster.image
         if not image.users.secret or not hmac.compare_digest(move.seal.encode(), _seal(image, source, move).encode()):
-            raise PermissionDenied("the move task has no valid signature of the user who started it")
+            raise PermissionDenied(
+                "the move task has no valid signature, so the user who started it cannot be verified"
+            )
         return Session(self._context, Caller.user(move.user))
 
     async def _move_some(self, session: Session, source: Queue, move: Move) -> bool:

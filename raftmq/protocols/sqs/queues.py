@@ -117,7 +117,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
 async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
     """Turn an existing topic into an SQS queue.
 
-    The group is created last, so nobody sees an incomplete queue. Of two concurrent attempts, one gets a retriable
+    The group is created last, so no client sees an incomplete queue. Of two concurrent attempts, one gets a retriable
     error.
     """
     image = session.context.cluster.image
@@ -152,7 +152,7 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
 
 
 async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
-    """Wait until every partition has set the start offset of a new queue group that starts at the end of the log.
+    """If a new queue starts at the end of its topic, wait until every partition has fixed that start offset.
 
     A message that was sent before that would be skipped.
     """
@@ -195,8 +195,9 @@ async def delete_queue(session: Session, params: Json) -> Json:
 
 
 async def purge_queue(session: Session, params: Json) -> Json:
-    """Purge by seeking to the end. Unlike raftmq's Purge, SQS's also removes the messages in flight, and makes a
-    FIFO queue forget its deduplication ids."""
+    """Handle PurgeQueue by moving the queue group's position to the end of the topic. Unlike raftmq's Purge, this also
+    removes the messages in flight, and makes a FIFO queue forget its deduplication ids.
+    """
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
     request.forget_record_ids = queue.is_fifo and _version(session) >= DUE_TIMES
@@ -273,7 +274,9 @@ def visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
 
 
 def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
-    """Count the messages in flight, and the parked ones that have not reached a dead-letter queue."""
+    """Compute ApproximateNumberOfMessagesNotVisible: the messages in flight, plus the dead letters that have not been
+    moved to a dead-letter queue.
+    """
     has_dead_letters = queue.group.settings.has_dead_letters
     return sum(one.leased + (one.unrouted if has_dead_letters else one.parked) for one in counts)
 

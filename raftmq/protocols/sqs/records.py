@@ -216,7 +216,9 @@ def text_of(value: bytes | None) -> str | None:
 
 
 def body_in(record: types_pb2.Record) -> tuple[str, Attributes]:
-    """Return a record's value as an SQS message body, with an attribute that marks a base64 body or a tombstone."""
+    """Convert a record's value to an SQS message body. Also return the message attributes that mark the body as
+    base64-encoded or the record as a tombstone, if any.
+    """
     if not record.HasField("value"):
         return "", {TOMBSTONE: ("String", b"true")}
     if (text := text_of(record.value)) is not None:
@@ -235,8 +237,9 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
 
 
 def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
-    """Return the record headers that hold SQS system attributes. Headers that need a seal (the broker's signature) are
-    omitted if it is missing or invalid."""
+    """Return the record headers that hold SQS system attributes. Those that only the broker may write are omitted
+    unless the record has a valid broker signature (seal).
+    """
     found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
     if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
         found = {name: value for name, value in found.items() if name not in _SEALED}
@@ -262,7 +265,8 @@ def message_id(
 
 
 def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
-    """Convert a record's headers to SQS message attributes, and append `marks` (the base64 or tombstone marker).
+    """Convert a record's headers to SQS message attributes, and add the attributes in `marks`, which flag a base64 body
+    or a tombstone.
 
     Headers from other protocols become String or Binary. Those that cannot be attributes, and are not represented by
     the `system` headers, are listed in the attribute `OTHER_HEADERS`.

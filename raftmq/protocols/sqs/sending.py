@@ -186,7 +186,7 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
 
 
 def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence[str]) -> Mapping[int, Sequence[int]]:
-    """Return the positions of the records for each partition.
+    """Choose a partition for each record, and return the records' indexes in `listed`, grouped by partition.
 
     A queue has one partition, unless it was a topic before or was given more. A keyed record then goes where all
     producers put that key, and any other by its id, so a retry reaches the same partition. Deduplication works within

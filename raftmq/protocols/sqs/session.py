@@ -71,8 +71,9 @@ class Session(ClientContext):
         return self.context.is_closing
 
     def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
-        """Make one attempt at a broker call. If this node is the leader, do not watch for a leader change, which costs
-        a timer."""
+        """Make one attempt at a broker call. If this node leads the partition, skip the timer that would watch for a
+        leader change.
+        """
         is_local = group is not None and self.context.view.local_partitions.leads(group)
         return super()._attempt(name, request, context, None if is_local else group)
 
@@ -105,10 +106,10 @@ class Session(ClientContext):
         return found
 
     async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
-        """Apply `change` to the queue's label, which stores its SQS attributes, tags and move tasks.
+        """Update the queue's stored SQS attributes, tags or move tasks (its label) by applying the function `change`.
 
         After a concurrent update it is applied again to the new label, so no update is lost. If a response was lost, it
-        may be applied to its own result. This raises what ``again`` does.
+        may be applied to its own result. This can raise SqsError or RaftmqError.
         """
         while (label := change(queue.label)) != queue.label:
             request = admin_pb2.AlterTopicRequest(

@@ -3,8 +3,8 @@
     signature = HMAC(key derived from secret, day, region and service; time, scope and SHA-256 of the canonical request)
 
 The canonical request contains the method, path, parameters, signed headers and the hash of the body. That hash is
-always computed here, whatever a header claims. The host and the header that names the operation must be signed. Without
-the secret, nobody can therefore change anything that determines what a request does.
+always computed here, whatever a header claims. The host and the header that names the operation must be signed. So
+nothing that determines what a request does can be changed without the secret.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _IN_ADDRESS = b"X-Amz-Signature"
 
 @frozen
 class Head:
-    """An HTTP request without its body."""
+    """The method, URL and headers of an HTTP request, as needed to verify its signature."""
 
     method: str
     path: bytes
@@ -90,7 +90,7 @@ def claim_of(head: Head, now_s: float) -> Claim | None:
     if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
         raise mismatch("The Credential must be scoped to the day of the request, and to the service sqs or sns.")
     if len(signed := set(names.split(";"))) <= names.count(";"):
-        raise _incomplete("SignedHeaders must not repeat a header.")  # else a short request takes long to check
+        raise _incomplete("SignedHeaders must not repeat a header.")  # otherwise a short request could be slow to check
     for name in ("host", "x-amz-target"):
         if (name == "host" or name in head.headers) and name not in signed:
             raise _incomplete(f"The header {name} must be signed.")
@@ -156,7 +156,9 @@ class SigningKeys:
         self.kept: OrderedDict[tuple[str, str], bytes] = OrderedDict()
 
     def has_signed(self, secret: str, claim: Claim, text: bytes) -> bool:
-        """Return whether `claim` holds the signature of `text` with `secret`. The comparison takes constant time."""
+        """Return whether the request's signature in `claim` is the valid signature of `text` for the secret key
+        `secret`. The comparison takes constant time.
+        """
         key = self.kept.get((secret, claim.scope))
         if key is None:
             key = f"AWS4{secret}".encode()

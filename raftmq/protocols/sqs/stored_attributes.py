@@ -1,4 +1,5 @@
-"""A queue's label: the attributes without a raftmq setting, stored as JSON in the topic's `sqs_settings`.
+"""The SQS attributes, tags and move tasks of a queue that have no raftmq setting. Together they are the queue's
+*label*, which is stored as JSON in the topic's `sqs_settings`.
 
 Anyone who may alter the topic can write anything there. An unreadable label counts as empty. This does no IO.
 """

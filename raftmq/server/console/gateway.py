@@ -59,7 +59,9 @@ class Gateway:
         self._names |= {(one.advertised_host or "localhost").lower() for one in config.entry.named_listeners.values()}
 
     def calls(self) -> CallDispatcher:
-        """Return the node's dispatcher, or raise NotReady while the node is starting."""
+        """Return the dispatcher that executes broker calls on this node, or raise NotReady while the node is
+        starting.
+        """
         if self._observed.node_core is None or not self._observed.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
         return self._observed.node_core.dispatcher
@@ -107,7 +109,9 @@ class Gateway:
         return web.Response(text=text, content_type=JSON, headers=NO_STORE)
 
     async def _parsed(self, body: bytes, message: Message) -> Message:
-        """Parse the JSON in `body` into `message`. Raise InvalidArgument if it does not fit."""
+        """Parse the JSON in `body` into the protobuf `message`. Raise InvalidArgument if it is invalid or has too many
+        items.
+        """
         if body.count(b",") > ITEMS_MAX:
             raise InvalidArgument(f"the body has more than {ITEMS_MAX} items: send fewer at a time, or use gRPC")
         if len(body) <= SHORT_BYTES:

@@ -41,7 +41,9 @@ class Pages:
     """Serves the metrics and health endpoints of one node."""
 
     def __init__(self, observed: NodeParts, further: AddRoutes | None = None, api: AddRoutes | None = None) -> None:
-        """Create the pages. `further` adds the routes of the console, and `api` those of the management API."""
+        """Set up the HTTP endpoints. The callback `further` adds the routes of the console, and `api` adds those of the
+        management API.
+        """
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
@@ -88,7 +90,7 @@ class Pages:
         return respond
 
     async def _rejection(self, request: web.Request) -> RaftmqError | None:
-        """Return the error for a client that may not see all pages, or None if it may.
+        """Authorize a request for metrics or health details. Return the error if access is denied, and otherwise None.
 
         With ACLs enabled, a client needs ``cluster describe``. An administrator's certificate or the node's own is
         enough, even while the node starts.

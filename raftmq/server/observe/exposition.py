@@ -38,7 +38,9 @@ def render(readings: Readings) -> bytes:
 
 
 def _line_format(name: str, labels: Sequence[str]) -> Callable[..., str]:
-    """Return a function that formats a sample from its value and its escaped label values."""
+    """Return a function that formats one Prometheus sample line, given the sample's value and its escaped
+    label values.
+    """
     pairs = ",".join(f'{label}="{{{labels.index(label) + 1}}}"' for label in sorted(labels))
     return (name + ("{{" + pairs + "}}" if pairs else "") + " {0}\n").format
 

@@ -104,8 +104,9 @@ class LogSink:
                 self._changed.notify_all()
 
     def _next(self) -> bytes | None:
-        """Return the next line, or a note of the lines dropped after the last one; None if the sink is closed and
-        empty."""
+        """Wait for the next log line to write, and return it. If the queue is empty but lines were dropped, return a
+        line that reports this. Return None once the sink is closed and empty.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._lines or self._untold or self._is_closed)
             if not self._lines and not self._untold:
@@ -228,7 +229,7 @@ class _PartitionNames:
         return event
 
     def _place(self, group: GroupId) -> Place | None:
-        """Return the topic and partition of a group, even if the topic was deleted a moment ago."""
+        """Return the topic and partition of a Raft group, from a cache if the topic was deleted recently."""
         partition = self._partition_of(group)
         if partition is None:
             return self._known.get(group)

@@ -223,8 +223,9 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
 
 
 def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
-    """Return (topic, partition, min_in_sync_replicas) of a group, or None if it was deleted. The metadata group takes
-    no records: its minimum is 0."""
+    """Return (topic, partition, min_in_sync_replicas) of a Raft group, or None if it was deleted. The minimum is 0 for
+    the metadata group, which stores no records.
+    """
     if group == CONTROLLER_GROUP:
         return CONTROLLER_TOPIC, 0, 0
     found = image.partition(group)

@@ -336,7 +336,9 @@ class Readings:
         self._series: defaultdict[str, list[Series]] = defaultdict(list)
 
     def put(self, metric: Metric, value: float | Spread, *labels: object) -> None:
-        """Record a value, with `labels` in the order of ``metric.labels``. The value of a histogram is a `Spread`."""
+        """Record a value, with `labels` in the order of ``metric.labels``. For a histogram, the value is a `Spread`
+        with the bucket counts.
+        """
         assert isinstance(value, Spread) == (metric.kind is Kind.HISTOGRAM), metric.name
         assert len(labels) == len(metric.labels), metric.name
         self._series[metric.name].append((labels, value))

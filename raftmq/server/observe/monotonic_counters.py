@@ -40,7 +40,7 @@ class Sum:
 
 
 class Outcomes:
-    """Counts the outcomes of messages (acknowledged, parked and so on) in partitions while this process leads them.
+    """Counts messages by outcome (acknowledged, dead-lettered and so on) for the partitions that this process leads.
 
     A queue group's counters are replicated with the rest of its state, so they predate the process, and the next leader
     continues them. This class adds up how much they grow between two readings within one leadership.
@@ -52,8 +52,9 @@ class Outcomes:
         self._now: dict[GroupId, _Reading] = {}
 
     def read(self, replica: Replica, queues: Mapping[QueueId, tuple[Place, Sequence[int]]]) -> None:
-        """Read a partition that this node leads. `queues` has the topic, the name and the counters of each queue
-        group."""
+        """Add the growth of a partition's queue group counters since the last scrape to the totals. This node must lead
+        the partition. `queues` has the topic, the name and the counters of each queue group.
+        """
         term = replica.node.term
         last_term, last = self._last.get(replica.id, (None, {}))
         # If this is the log's first leader term, all of its counts arose under this leader.

@@ -21,7 +21,7 @@ from raftmq.protocols.amqp.declarations import Declaration, from_label
 
 
 class FactKind(IntEnum):
-    """The kind of a directory entry. The numbers are part of the peer protocol."""
+    """What an entry of the transient queue directory describes. The numbers are part of the peer protocol."""
 
     QUEUE = 1
     BINDING = 2
@@ -107,7 +107,7 @@ class Directory:
         return max(found, key=lambda home: (home.born, home.node), default=None)
 
     def consumers(self, queue: str) -> int:
-        """Return the number of consumers on other nodes."""
+        """Return the number of consumers that `queue` has on other nodes."""
         counts = self._consumers.get(queue, {}).items()
         return sum(1 if value == _EXCLUSIVE else int(value) for node, value in counts if node != self.me)
 
@@ -157,8 +157,8 @@ class Directory:
     def merge(
         self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
     ) -> bool:
-        """Merge the directory entries of `node`: all of them if `since` is None, or else its changes after that
-        version.
+        """Update the local copy of another node's directory entries. `facts` holds all its entries if `since` is None,
+        and otherwise the changes after version `since`.
 
         Return False, and merge nothing, if earlier changes are missing. Updates may be duplicated or reordered. Each
         fact carries its whole value, so an update that begins before the known version is harmless, and one that ends

@@ -3,7 +3,7 @@
 Each node sends the changes to its directory of transient queues to every other node, in batches.
 
     change ──> next call to each node ──> success: callers of ``sync`` continue
-                                     └──> failure: nobody waits for that node until it responds again
+                                     └──> failure: no caller waits for that node until it responds again
 
 A declaration or binding is confirmed to the client when all reachable nodes know it, so that the client's next publish
 is routed by it through any of them. The same holds for changes of the cluster's metadata.
@@ -98,8 +98,9 @@ class DirectoryGossip:
                 link.wake()
 
     async def sync(self, metadata_version: int = 0) -> None:
-        """Wait until all reachable nodes have this node's current directory entries and this version of the
-        metadata."""
+        """Wait until all reachable nodes know this node's current transient queues and bindings, and have applied the
+        cluster metadata up to `metadata_version`.
+        """
         self._metadata_version = max(metadata_version, self._metadata_version)
         links = [link for link in self._links.values() if not link.is_failing]
         for link in links if metadata_version else ():

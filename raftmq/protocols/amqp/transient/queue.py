@@ -41,7 +41,7 @@ class _Place(NamedTuple):
 
 
 class MemoryQueue(Queue):
-    """A transient queue on this node."""
+    """A transient queue whose messages are held in this node's memory."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class MemoryQueue(Queue):
         super().__init__(key, declared, registry.consumers_changed)
         self.born = time.time_ns()
         self.bindings: dict[str, None] = {}
-        """Its bindings, as ``directory.binding_text``."""
+        """The queue's bindings, serialized by ``directory.binding_text``."""
         self.remote_consumers = 0
         """The number of consumers that represent another node."""
         self.had_consumers = False

@@ -49,7 +49,7 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
         self._probe = probe
 
     def put(self, queue: str, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
-        if self._waiting and self._waiting[-1][2] is receipt:  # one message for several queues travels once
+        if self._waiting and self._waiting[-1][2] is receipt:  # one message for several queues is sent once
             self._waiting[-1][0].queues.append(queue)
             return
         message = amqp_pb2.QueuedMessage(envelope=envelope.whole, body=body, queues=[queue], delay_ms=delay_ms)

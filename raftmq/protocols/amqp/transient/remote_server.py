@@ -27,8 +27,9 @@ _NAME_BYTES = 8
 
 
 class _RemoteConsumer:
-    """Represents all consumers that one peer node has on a local transient queue. A message's lease token is this
-    object's `name` followed by a number."""
+    """A proxy for all consumers that one peer node has on a local transient queue. The lease token of each message that
+    it holds is its random `name` followed by a number.
+    """
 
     is_exclusive = False
 

@@ -151,7 +151,9 @@ def _raw_record(message: Message) -> types_pb2.Record:
 
 
 def _queue(image: MetadataImage, name: str) -> Queue:
-    """Return the SQS queue `name` to deliver to. A plain raftmq topic counts as a standard queue without attributes."""
+    """Return the SQS queue `name` as a destination for SNS messages. A raftmq topic that is not an SQS queue is treated
+    as a standard queue with default attributes.
+    """
     topic = image.topics[name]
     return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
 
@@ -171,7 +173,8 @@ def _ways(route: Route) -> Ways:
 
 
 def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Delivery]]:
-    """Apply the filters, and return the deliveries by queue and message id.
+    """Apply the subscriptions' filter policies to published messages, and return the resulting deliveries by queue name
+    and message id.
 
     A queue gets a message once, however many routes lead there. This can raise SqsError.
     """

@@ -47,7 +47,8 @@ def _describe(session: Session, topic: str, queue: str) -> Json:
 
 
 async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]:
-    """Return the topic and the bindings of the subscription that `params` names.
+    """Return the SNS topic name and the exchange bindings that implement the subscription in the request's
+    `SubscriptionArn`.
 
     Raise UnknownBinding if it has none.
     """
@@ -113,7 +114,7 @@ async def unsubscribe(session: Session, params: Json) -> Json:
 
 
 async def _unbind(session: Session, topic: str, bindings: list[Binding]) -> None:
-    for binding in reversed(bindings):  # the one that counts goes last
+    for binding in reversed(bindings):  # the effective binding is removed last
         request = exchanges_pb2.UnbindRequest(exchange=topic, binding=wire_binding(binding), brief=True)
         with suppress(UnknownBinding):
             await session.call(rpc.UNBIND, request, retry=True)
