@@ -11,9 +11,9 @@
 A verdict rests on three rules:
 
 * *Unknown is a third outcome.* An operation is ``ok``, ``fail`` (certainly not applied) or ``info`` (unknown). The
-  checks hold raftmq to exactly what it said.
-* *A fault proves that it fired*: bytes that did not come through the proxy, a process in state T, an error counter of
-  the preloaded library. A run in which a fault did not fire is INVALID, however well the cluster did; so is one with
+  checks assume only what raftmq's responses guarantee.
+* *A fault proves that it fired*: for example through a failed probe of a proxy, a stopped process, or an error counter
+  of the preloaded library. A run in which a fault did not fire is INVALID, however well the cluster did; so is one with
   too few operations, or in which a check had nothing to examine.
 * *The history is kept*, and can be checked again by a later version with ``raftmq chaos check FOLDER``.
 

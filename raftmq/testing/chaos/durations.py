@@ -17,7 +17,8 @@ _DURATION = re.compile(rf"^(-?[0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(TIME_UNITS
 
 @dataclass(frozen=True)
 class Duration:
-    """Annotates a number whose plain value is in `unit`, so that it also accepts a text with any unit."""
+    """A Pydantic annotation that lets a number field also accept a duration such as ``5s``, which it converts to
+    `unit`."""
 
     unit: Literal["s", "ms"]
 

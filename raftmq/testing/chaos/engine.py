@@ -1,4 +1,4 @@
-"""Runs one experiment, from an empty folder to a verdict."""
+"""Runs one chaos experiment: starts the cluster, applies the load and the faults, and computes the verdict."""
 
 from __future__ import annotations
 
@@ -235,9 +235,7 @@ class _Run:
         observer.write_resources(self.arena.processes, self.recorder)
 
     async def _drain(self, load: Load) -> None:
-        """Wait until every operation has an outcome or is long overdue, then until workers and consumers have caught
-        up.
-        """
+        """Wait until all client operations finish or time out, and then until workers and consumers catch up."""
         stuck: set[asyncio.Task[None]] = set()
         if load.tasks:
             _, stuck = await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS)

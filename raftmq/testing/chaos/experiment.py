@@ -338,7 +338,7 @@ _GROUP = ("group-offsets", "group-progress", "group-delivered")
 
 
 def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> list[str]:
-    """Return the properties that a workload exercises beyond the default checks, when it runs with `others`."""
+    """Return the names of the additional properties to check for a workload, given the `others` in the experiment."""
     applies: dict[str, bool] = {}
     match plan:
         case Produce():
@@ -448,7 +448,7 @@ class Experiment(Model):
     checks: Annotated[tuple[str, ...], Field(strict=False, min_length=1)] = DEFAULT_CHECKS
     """The properties that must be examined and hold. This list replaces the default ones."""
     also: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """Properties to check in addition to ``checks`` and to those that the workloads bring."""
+    """Properties to check in addition to ``checks`` and to those that the workloads add."""
     minimum: Minimum = Minimum()
     """The amount of activity that a PASS needs."""
     bounds: BoundsPlan = BoundsPlan()
@@ -456,7 +456,7 @@ class Experiment(Model):
 
     @property
     def properties(self) -> tuple[str, ...]:
-        """The properties that a PASS needs: those that the file names, and those of its workloads."""
+        """The properties that must hold for a PASS: those that the file names, and those that its workloads add."""
         brought = [name for plan in self.workloads for name in properties_of(plan, self.workloads)]
         brought += self.application.properties if self.application else []
         return tuple(dict.fromkeys([*self.checks, *self.also, *brought]))
@@ -529,7 +529,7 @@ class Experiment(Model):
         return self
 
     def _lacks_topic(self, plan: Targeted) -> bool:
-        """Return whether a fault targets a leader, follower or majority of the default topic when nothing uses it."""
+        """Return whether a fault targets a Raft role in the default topic although nothing uses that topic."""
         has_default = self.workloads or (self.application and self.application.queues)
         return plan.role in ("leader", "follower", "majority") and not plan.topic and not has_default
 

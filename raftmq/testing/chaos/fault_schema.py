@@ -78,7 +78,7 @@ class Timed(Model):
 
 
 class Targeted(Timed):
-    """A fault that hits particular nodes."""
+    """A fault that is injected into particular nodes, which are selected by Raft role, by id or at random."""
 
     target: Some
     """The nodes to hit: a role, a node id, or ``random``."""
@@ -89,7 +89,7 @@ class Targeted(Timed):
 
     @property
     def role(self) -> Role | None:
-        """The role that the fault must hit, or None if its target is not a role."""
+        """The role that the target must have, such as leader, or None if the target is an id, random or all."""
         if isinstance(self.target, int) or self.target == "random" or self.target == "all":
             return None
         return self.target
@@ -176,7 +176,7 @@ class Cut(Targeted):
 
 
 class Disturb(Targeted):
-    """Degrades network links with one of Toxiproxy's toxics."""
+    """Degrades network links with a Toxiproxy fault (a toxic), such as added latency or a bandwidth limit."""
 
     fault: Literal["disturb"]
     toxic: Literal["latency", "bandwidth", "slicer", "reset_peer", "limit_data", "slow_close"]
@@ -223,7 +223,7 @@ class SlowSync(Targeted):
 
 
 class ReadError(Targeted):
-    """Makes reads of one node's tables, blobs and write-ahead logs fail with EIO.
+    """Makes reads of one node's RocksDB files (SST files, blob files and write-ahead logs) fail with EIO.
 
     This happens either during startup or while the node serves just after a restart, when nothing is cached.
     """
@@ -282,7 +282,7 @@ class Die(Targeted):
         return self.after or (20 if self.write is None else 1)
 
     def fewest_nodes(self, replicas: int) -> int:
-        # The others have to go on without it.
+        # The other nodes must form a majority without it.
         return 3 if self.write in ("log-truncation", "snapshot-install") else super().fewest_nodes(replicas)
 
     @model_validator(mode="after")
@@ -382,7 +382,8 @@ class Messages(Timed):
 
 
 class Outlive(Targeted):
-    """Cuts off or kills a node until the others have removed the entries that it lacks, so that it needs a snapshot.
+    """Disconnects or kills a node until the other nodes have deleted the log entries that it lacks, so that it must
+    catch up from a snapshot.
 
     This requires ``cluster.retention_bytes``.
     """
@@ -397,7 +398,7 @@ class Outlive(Targeted):
 
     Use ``cluster.snapshot_bytes_per_s`` to make the fetch long enough.
     """
-    fewest = 3  # the others go on meanwhile
+    fewest = 3  # the other nodes must form a majority meanwhile
 
 
 class MoveReplicas(Timed):

@@ -86,7 +86,7 @@ class RunContext:
         return self.topology.config.node(node).data_directory
 
     def partition_for(self, plan: Targeted) -> str:
-        """Return the partition to which the role in a fault's target refers."""
+        """Return the partition whose leader or follower a fault targets, such as ``orders/0`` or the controller's."""
         if plan.role == "controller":
             return CONTROLLER
         if plan.role == "coordinator":
@@ -102,7 +102,8 @@ class RunContext:
             await asyncio.sleep(0.05)
 
     def choose(self, plan: Targeted) -> tuple[tuple[NodeId, ...], RoleProof | None]:
-        """Resolve a fault's target to nodes, with evidence of their role. Raises NotAsPlanned if none has it."""
+        """Select the nodes that a fault targets, and return them with evidence of their Raft role. Raises NotAsPlanned
+        if no node has the requested role."""
         if isinstance(plan.target, int):
             return (NodeId(plan.target),), None
         if plan.role is None:

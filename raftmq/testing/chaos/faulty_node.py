@@ -149,7 +149,7 @@ class FaultyReceiver:
     async def parts(
         self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
-        """Wrap the parts of a snapshot that `node` fetches, so that cutting the link stops the transfer midway."""
+        """Yield the chunks of a snapshot that `node` fetches, pausing while the link to that node is slow or cut."""
         await self._heard(node)
         async with aclosing(parts):
             async for part in parts:
@@ -157,19 +157,19 @@ class FaultyReceiver:
                 yield part
 
     async def _heard(self, node: int) -> None:
-        """Wait until a call from `node` may be delivered, which may be never."""
+        """Wait while the injected faults delay or block calls from `node`. This may never return."""
         cells = self._cells
         if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
-            await self._for_ever()
+            await self._block_forever()
         if is_marked(cells, Order.DELAY_FROM, node):
             await asyncio.sleep(2 * cells[Order.DELAY_MS] / 1000)
 
     async def _may_answer(self, node: int) -> None:
-        """Wait until a response may be sent to `node`, which may be never."""
+        """Wait while the injected faults delay or block responses to `node`. This may never return."""
         if is_marked(self._cells, Order.MUTE_TO, node):
-            await self._for_ever()
+            await self._block_forever()
 
-    async def _for_ever(self) -> None:
+    async def _block_forever(self) -> None:
         """Block until the caller gives up and cancels the call."""
         self._count(Count.CALLS)
         await asyncio.Event().wait()
@@ -228,7 +228,7 @@ def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow])
                 if row.group in rows and _brings(write, rows[row.group], row):
                     return row.group
                 rows[row.group] = row
-            # Derived state of any other generation is that of a snapshot, which is not in use yet.
+            # State with any other storage generation belongs to a snapshot that is not installed yet.
             case PutState(generation, StateKind.APPLIED) if write is Write.APPLIED_STATE and generation in groups:
                 return groups[generation]
             case TruncateFrom(generation) if write is Write.LOG_TRUNCATION:

@@ -1,4 +1,4 @@
-"""The final read, which records all data in the history once the cluster is idle.
+"""The last phase of a run, which reads all stored data once the cluster is idle and records it in the history.
 
 It also reads from each replica directly, so that replicas are compared by their records too.
 """
@@ -113,7 +113,7 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
 
 
 async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
-    """Record the bounds of each partition after a read, during which retention may have removed records."""
+    """Record each partition's start and end offsets after the final read, as retention may have moved them."""
     ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
     for end in ends:
         name = load.partition_name(end.partition)
@@ -194,7 +194,8 @@ Held = dict[NodeId, Sequence[ReplicaDescription]]
 
 
 async def _settled(arena: RunContext) -> Held | None:
-    """Return each node's replicas once they are equal and have leaders, or None on timeout."""
+    """Wait until all replicas have identical logs and every partition has a leader. Returns each node's replicas, or
+    None on timeout."""
     held: Held = {}
 
     async def is_settled() -> bool:
@@ -206,7 +207,7 @@ async def _settled(arena: RunContext) -> Held | None:
 
 
 def _equal(held: Held) -> bool:
-    """Return whether all nodes hold the same entries up to the same end, and every group has a leader."""
+    """Return whether the replicas of every Raft group have the same log index and checksum, and a leader."""
     chains: dict[str, set[tuple[int, bytes]]] = {}
     led: set[str] = set()
     for replicas in held.values():

@@ -1,4 +1,4 @@
-"""Controls the faults that are injected inside a node, by layers around its incoming frames and its writes.
+"""Controls the faults that are injected inside a node, by wrappers around its incoming peer messages and disk writes.
 
 Such a node is started through ``raftmq.testing.chaos.faulty_node``, which installs the layers without any support from
 server code. The experiment and the layers map the same file of counters (``SharedCounters``). Its first half holds
@@ -91,7 +91,7 @@ class Count(IntEnum):
 
 
 class Write(IntEnum):
-    """The kinds of state that a write batch can make durable."""
+    """The kinds of Raft disk write at which a node can be made to crash."""
 
     HARD_STATE = 1
     """A term, or a vote."""

@@ -156,7 +156,7 @@ _PAGE = 4096
 
 
 async def watch_machine(processes: Processes, recorder: Recorder) -> None:
-    """Record the load of the machine every second, until cancelled."""
+    """Record every second how long the nodes waited for a CPU and how late this event loop ran, until cancelled."""
     loop = asyncio.get_running_loop()
     before = _waited_ns(processes)
     while True:

@@ -119,7 +119,7 @@ class Proxies:
                 proxies._proxies[name] = await asyncio.to_thread(
                     api.create, upstream=f"{HOST}:{target}", name=name, listen=f"{HOST}:{listen}", enabled=True
                 )
-            proxies._holding = await asyncio.to_thread(_what_holds, next(iter(proxies._proxies.values())))
+            proxies._holding = await asyncio.to_thread(_buffering_toxic, next(iter(proxies._proxies.values())))
         except BaseException:
             await proxies.stop()
             raise
@@ -187,7 +187,7 @@ class Proxies:
             await asyncio.to_thread(self._process.wait)
 
 
-def _what_holds(unused: Proxy) -> tuple[str, dict[str, int]]:
+def _buffering_toxic(unused: Proxy) -> tuple[str, dict[str, int]]:
     """Return the type and attributes of the toxic that buffers data in this version of toxiproxy-server.
 
     The data must stay buffered until the toxic is removed. Toxiproxy has no toxic for this, and the substitute depends

@@ -69,7 +69,8 @@ class RoleProof(BaseModel):
 
 
 class Roles:
-    """Tracks Raft roles by tailing all nodes' logs. No method awaits, so a fault can act on a result immediately."""
+    """Tracks the nodes' Raft roles by tailing their log files. All methods are synchronous, so a fault can act on a
+    result before it is stale."""
 
     def __init__(self, processes: Processes, observer: Observer) -> None:
         self._processes = processes

@@ -1,4 +1,5 @@
-"""A chaos experiment with two clusters: a mirror copies over a slow link, and then its source is lost.
+"""A failover experiment with two clusters: a mirror replicates a topic over a slow link, and then the source cluster is
+killed.
 
     producer, consumer, worker ──> source ══ 80 ms ══> raftmq mirror run ──> destination
 
@@ -42,7 +43,7 @@ class _Abort(Exception):
 
 @dataclass(slots=True)
 class History:
-    """What the applications observed. Every record has a unique value."""
+    """The records that the clients observed before and after the failover. Every record has a unique value."""
 
     round_trip_ms: float = 0.0
     committed: set[bytes] = field(default_factory=set)
@@ -88,7 +89,8 @@ class History:
 async def run(
     folder: Path, python: str, launch: Callable[[ClusterConfig], Processes], note: Callable[[str], None]
 ) -> History:
-    """Run the experiment in `folder`, and pass each step to `note`. Raises TimeoutError if it makes no progress."""
+    """Run the failover experiment in `folder`, and report each step through the callback `note`. Raises TimeoutError if
+    it does not finish in time."""
     history = History()
     async with asyncio.timeout(LIMIT_S), AsyncExitStack() as stack:
         far_ports = free_ports(3)

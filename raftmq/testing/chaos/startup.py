@@ -94,7 +94,7 @@ async def _ready(processes: Processes) -> None:
 async def _arena(
     experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
 ) -> AsyncIterator[RunContext]:
-    """Yield a started and stable cluster with its proxies and tools, and always shut it down afterwards."""
+    """Start the cluster with its proxies and fault tools, yield it once it is stable, and always shut it down."""
     folder = settings.folder
     launcher = Launcher(folder / "launch", settings.python, settings.previous_release)
     shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)

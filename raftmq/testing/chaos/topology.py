@@ -201,5 +201,5 @@ class Launcher:
             marker.unlink(missing_ok=True)
 
     def set(self, node: NodeId, lines: Iterable[str]) -> None:
-        """Set the shell lines that run before the node, from its next start on."""
+        """Set the shell commands that the launch script runs before it starts `node`, from its next start on."""
         (self._directory / f"{node}.env").write_text("".join(f"{line}\n" for line in lines))

@@ -53,7 +53,7 @@ class Level(Enum):
 
 @frozen
 class PropertyResult:
-    """The result of one property.
+    """How many cases the check of one property examined in a run, and the violations that it found.
 
     ``wanted`` is true if the experiment names it. Other properties are reported too, and their violations count.
     """
@@ -88,7 +88,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     """Check a history against its properties, and return the verdict."""
     faults = [with_role_checked(fault) for fault in faults]
     figures = _figures(events, faults)
-    # Whatever else happened.
+    # Directly observed violations make the run a FAIL, whatever else happened.
     wrong = [f"{fault['name']}: {fault['violation']}" for fault in faults if fault.get("violation")] + events.amiss
     if events.broken:
         # Skip the properties, because the gaps in an aborted history would look like data loss.
@@ -127,7 +127,8 @@ def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
 
 
 def _bounds(experiment: Experiment) -> Bounds:
-    """Return the experiment's bounds, which assume an election timeout of one second, scaled up for a longer one."""
+    """Return the experiment's time limits, extended if the cluster's election timeout is longer than the one second
+    that they assume."""
     cluster, found = experiment.cluster, experiment.bounds.model_dump()
     longer_s = ELECTION_TIMEOUTS * max(0, cluster.election_timeout_ms - 1000) / 1000
     for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max"):
@@ -155,7 +156,7 @@ def _shows_nothing(
 ) -> list[str]:
     reasons = [
         f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: {fault.get('error') or 'nothing shows it'}"
-        for fault in _decisive_misses(faults, experiment.minimum.repeats_fired)
+        for fault in _invalidating_misses(faults, experiment.minimum.repeats_fired)
     ]
     minimum = experiment.minimum
     fired = sum(fault["fired"] for fault in faults)
@@ -172,7 +173,7 @@ def _shows_nothing(
     return reasons
 
 
-def _decisive_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
+def _invalidating_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
     """Return the faults that did not take effect. Failed occurrences of a repeating fault are left out if at least the
     fraction `share` of its occurrences took effect.
     """
@@ -222,7 +223,7 @@ NOISE_MS = 20.0
 
 
 def count_in_faults(events: History, times: Sequence[int]) -> int:
-    """Count the sorted `times` that lie within a fault."""
+    """Return how many of the sorted `times` fall into a period in which a fault was active."""
     return sum(bisect_left(times, end) - bisect_left(times, begin) for begin, end in events.fault_spans)
 
 

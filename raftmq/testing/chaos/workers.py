@@ -47,7 +47,7 @@ class Task(BaseModel):
     """The worker's certificate, or None if the nodes use plaintext."""
     history: Path = Path()
     first: int = 0
-    """The numbers of its operations, and of its values, are above this one."""
+    """The worker's operation numbers and record values are greater than this number."""
 
 
 class Worker:

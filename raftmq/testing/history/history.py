@@ -31,7 +31,7 @@ class Outcome(IntEnum):
 
 
 class Numbers:
-    """Maps names to small numbers, in the order of their first use."""
+    """Assigns consecutive integers to names in order of first use, so that names can be stored in integer columns."""
 
     def __init__(self) -> None:
         self.names: list[str] = []
@@ -149,7 +149,7 @@ class TopicOperation:
 
 
 class Observation(NamedTuple):
-    """A node's report of the groups that it leads: partition to (term, high watermark, group)."""
+    """The partitions that a node reported leading at one time, each with its term, high watermark and Raft group id."""
 
     time: int
     node: int
@@ -182,7 +182,7 @@ class TopicLayout(NamedTuple):
 
 
 class Metadata(NamedTuple):
-    """The metadata that a node's process reported."""
+    """The cluster metadata (version, nodes and topics) that a node's process reported at one time."""
 
     time: int
     node: int
@@ -233,7 +233,7 @@ class Strain(NamedTuple):
 
 
 class Window(NamedTuple):
-    """The time span of a fault, in microseconds. ``healed`` is NEVER if the run was aborted before."""
+    """The time span of a fault, in microseconds. ``healed`` is NEVER if the run was aborted during the fault."""
 
     name: str
     injected: int
@@ -270,7 +270,7 @@ class Given(NamedTuple):
 
 @dataclass(slots=True)
 class Commit:
-    """The commit of an offset for one partition."""
+    """A consumer group member's request to commit an offset for one partition, and its outcome."""
 
     member: str
     epoch: int
@@ -367,7 +367,7 @@ class Delivery(NamedTuple):
     value: int
     key: str
     until: int
-    """The end of the lease by the worker's own clock: until then, the message is safely the worker's."""
+    """The time until which the worker certainly holds the lease, by its own clock."""
 
     @property
     def message(self) -> Message:
@@ -394,7 +394,7 @@ class Settlement:
     results: tuple[Value, ...] = ()
     """Values of the records to be published atomically with the acknowledgement. Each attempt uses other values."""
     alone_us: int | None = None
-    """For an extension of this message only: how long its lease is to last, which may be shorter than before."""
+    """The requested lease duration, if the request changes the lease of this message only. It may shorten the lease."""
 
     @property
     def token(self) -> tuple[str, int, int]:
@@ -436,7 +436,7 @@ class Queue:
     """Whether workers lease several messages of one key at once, and process them in order."""
 
     def may_be_late(self, settlement: Settlement) -> bool:
-        """Return whether the group may accept this settlement after its lease has expired."""
+        """Return whether this is an acknowledgement that the group may accept even after its lease expired."""
         return self.late_acks and settlement.kind == "ack" and not settlement.results
 
     @cached_property
@@ -451,7 +451,7 @@ class Queue:
 
     @cached_property
     def by_token(self) -> dict[tuple[str, int, int], list[Settlement]]:
-        """The settlements of each delivery, in the order in which workers sent them."""
+        """The workers' settlements (such as acknowledgements) by delivery token, in the order of sending."""
         found: dict[tuple[str, int, int], list[Settlement]] = {}
         for settlement in self.settlements:
             found.setdefault(settlement.token, []).append(settlement)
@@ -570,9 +570,9 @@ class History:
     output: list[OutputLine] = field(default_factory=list)
     process_events: list[ProcessEvent] = field(default_factory=list)
     amiss: list[str] = field(default_factory=list)
-    """Errors that no operation shows: a node whose process ended unexpectedly, or a log that cannot be read."""
+    """Errors outside client operations, such as a node that exited unexpectedly or a log that cannot be read."""
     late: list[str] = field(default_factory=list)
-    """Errors like those in ``amiss`` that may only mean that something took too long."""
+    """Errors outside client operations that may be only timeouts."""
     broken: list[str] = field(default_factory=list)
     """Why the run was aborted. An aborted run lacks at least the final logs."""
     events: int = 0
@@ -623,7 +623,7 @@ class History:
         )
 
     def sent(self, client: str, partition: str, value: int, offset: int | None) -> None:
-        """Add a record that was acknowledged before the next was sent. An `offset` of None means an unknown outcome."""
+        """Add a send that starts after all earlier ones have returned. An `offset` of None means an unknown outcome."""
         time, outcome = 2 * len(self.sends), Outcome.INFO if offset is None else Outcome.OK
         row = self.clients.of(client), self.partitions.of(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)

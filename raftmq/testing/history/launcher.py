@@ -26,7 +26,7 @@ from raftmq.errors import RaftmqError
 
 HOST = "127.0.0.1"
 PORTS = range(20_000, 32_000)
-"""Lower than the ports that operating systems assign to outgoing connections: the port of a killed node must still be
+"""The range is below the ephemeral ports of operating systems, because the port of a killed node must still be
 free when the node restarts."""
 PORTS_PER_NODE = 6
 _POLL_SECONDS = 0.05
@@ -38,7 +38,7 @@ listens."""
 
 
 class Processes(Protocol):
-    """The nodes of one configuration as processes of this machine."""
+    """The interface for starting, stopping and inspecting the node processes of a local cluster."""
 
     @property
     def config(self) -> ClusterConfig: ...
@@ -81,7 +81,7 @@ def free_ports(count: int, within: range = PORTS) -> list[int]:
         if port not in _given and _is_free(port):
             found.append(port)
     if len(found) < count:
-        raise OSError(f"there are no {count} free ports from {within.start} to {within.stop - 1}")
+        raise OSError(f"cannot find {count} free ports from {within.start} to {within.stop - 1}")
     _given.extend(found)
     return found
 
@@ -153,7 +153,7 @@ def configuration(
 
 
 def with_nodes(cluster: str, nodes: tuple[NodeEntry, ...], pattern: ClusterConfig | None = None) -> ClusterConfig:
-    """Configure a cluster with the timeouts and limits of `pattern`, but not with the topic defaults of `pattern`."""
+    """Configure a cluster of `nodes`, with the timeouts and limits of `pattern` but not its topic defaults."""
     if pattern is None:
         return ClusterConfig(cluster=cluster, nodes=nodes)
     return ClusterConfig(cluster=cluster, nodes=nodes, timeouts=pattern.timeouts, limits=pattern.limits)

@@ -13,7 +13,7 @@ Point = tuple[float, float]
 
 
 class Sample(NamedTuple):
-    """Records that were acknowledged or read together."""
+    """A measurement of one batch of records: its partition, completion time, latency and number of records."""
 
     partition: int
     at: float
@@ -31,7 +31,7 @@ class Percentiles(NamedTuple):
 
 
 def percentile(values: Iterable[float], share: float) -> float:
-    """Return the nearest-rank percentile `share` of `values`, which must not be empty."""
+    """Return the nearest-rank percentile of non-empty `values`. `share` is a fraction, such as 0.99 for the p99."""
     ordered = sorted(values)
     return ordered[max(math.ceil(share * len(ordered)), 1) - 1]
 
@@ -83,7 +83,7 @@ def longest_pause(samples: Sequence[Sample], since: float, until: float) -> floa
 
 
 def longest_pauses(samples: Sequence[Sample], since: float, until: float) -> dict[int, float]:
-    """Return the `longest_pause` of each partition."""
+    """Return, for each partition, the longest gap between samples that overlaps [since, until]."""
     by_partition: dict[int, list[Sample]] = {}
     for sample in samples:
         by_partition.setdefault(sample.partition, []).append(sample)

@@ -21,7 +21,7 @@ def test_a_port_with_a_listener_is_not_free() -> None:
         taken.bind((HOST, 0))
         taken.listen()
         port = taken.getsockname()[1]
-        with pytest.raises(OSError, match="no 1 free ports"):
+        with pytest.raises(OSError, match="cannot find 1 free ports"):
             free_ports(1, range(port, port + 1))
 
 

@@ -1,5 +1,5 @@
 """Runs a user's own application as the workload of an experiment.
 
-``plan`` is its schema, ``processes`` runs its commands, ``progress`` records what the broker sees of it, and ``runner``
-takes it through the phases of a run.
+``schema`` defines its section of the experiment file, ``process_runner`` runs its commands, ``consumer_progress``
+records its progress as the broker counts it, and ``runner`` takes it through the phases of a run.
 """

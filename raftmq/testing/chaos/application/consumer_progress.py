@@ -31,7 +31,7 @@ class ProgressWatcher:
 
     @property
     def idle(self) -> list[str]:
-        """The queues and groups that do not exist yet, or of which the application has processed nothing."""
+        """The queues and groups that do not exist yet, or from which the application has not processed any message."""
         return [source for source in self._readers if not self._latest.get(source, {}).get("done")]
 
     async def run(self) -> None:

@@ -29,7 +29,7 @@ LINES_MAX, LINE_LENGTH_MAX = 20_000, 500
 
 @dataclass(frozen=True)
 class Environment:
-    """What all commands of an application share."""
+    """The working directory, environment variables, log directory and history recorder of an application's commands."""
 
     directory: Path
     variables: Mapping[str, str]
@@ -89,7 +89,8 @@ class ApplicationProcess:
         return status
 
     async def supervise(self, *, restart: bool) -> None:
-        """Watch the started process until it exits for good. Raises OSError if it cannot be started again."""
+        """Watch the process, and restart it after a fault killed it or, with `restart`, after a crash. Raises OSError
+        if the restart fails."""
         while True:
             status = await self.wait()
             if not self._is_exit_expected:

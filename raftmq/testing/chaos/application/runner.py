@@ -19,7 +19,7 @@ from raftmq.testing.history.recording import Recorder
 
 
 class ApplicationError(Exception):
-    """The application could not be run, so the experiment shows nothing about it."""
+    """The application could not be run, so the experiment cannot check it."""
 
 
 class Application:

@@ -112,7 +112,7 @@ class ApplicationPlan(Model):
 
     @property
     def properties(self) -> list[str]:
-        """The properties that a PASS needs."""
+        """The names of the properties that must hold for the application to pass."""
         applies = {
             "application-runs": True,
             "application-queues": self.queues,

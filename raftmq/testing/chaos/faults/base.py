@@ -21,7 +21,7 @@ STOPS_SECONDS = 5.0
 
 @dataclass(slots=True)
 class Proof:
-    """The measured evidence of whether a fault took effect (``fired``)."""
+    """Whether a fault actually took effect (``fired``), and the measurement that shows it."""
 
     fired: bool = False
     evidence: dict[str, Any] = field(default_factory=dict)
@@ -56,12 +56,12 @@ class Fault(ABC, Generic[PlanT]):
 
     @property
     def title(self) -> str:
-        """A short description. After `inject`, it names the affected nodes."""
+        """A short description of the fault for the report. After `inject`, it names the affected nodes."""
         return self.words.format(plan=self.plan, where=self.where)
 
     @property
     def where(self) -> str:
-        """The affected nodes, or the experiment's target before they are chosen."""
+        """The affected nodes as text or, before they are chosen, the target that the experiment names."""
         return named(self.targets) or str(getattr(self.plan, "target", ""))
 
     async def wait_until_due(self) -> None:
@@ -78,13 +78,14 @@ class Fault(ABC, Generic[PlanT]):
         """Undo the fault, even if `inject` failed partway."""
 
     def choose(self) -> tuple[NodeId, ...]:
-        """Resolve the target to nodes, and record their role. Raises NotAsPlanned if no node has the role.
+        """Select the nodes that the fault targets, and record their Raft role. Raises NotAsPlanned if no node has the
+        requested role.
 
         A fault that waits for anything before it takes effect must call `confirm_role` when it does.
         """
         assert isinstance(self.plan, Targeted)
         nodes, role = self.arena.choose(self.plan)
-        self.proof.role = role or self.proof.role  # a fault inside another one shares that one's proof
+        self.proof.role = role or self.proof.role  # a nested fault shares the proof of the outer fault
         return nodes
 
     def confirm_role(self) -> None:
@@ -98,7 +99,7 @@ class Fault(ABC, Generic[PlanT]):
             role.seen = self.arena.roles.at_stop(role.seen, self.targets)
 
     async def kill_targets(self) -> None:
-        """Kill the affected nodes, and record the role in which they died."""
+        """Kill the affected nodes, and record the Raft role that they had when they were killed."""
         self.confirm_role()
         await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
         self.confirm_role_at_stop()

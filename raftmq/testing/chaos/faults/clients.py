@@ -22,7 +22,7 @@ from raftmq.testing.chaos.proxies import Toxic
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 ALL = 2**40
-"""Effectively unlimited credit, so that only the connection's flow control holds the node back."""
+"""An effectively unlimited subscription credit, so that only the connection's flow control slows the node down."""
 FIRST_SECONDS = 20.0
 
 
@@ -33,7 +33,7 @@ class _Subscribed(NamedTuple):
 
 
 class SlowConsumersFault(Fault[SlowConsumers]):
-    """Subscribes with unlimited credit and then stops reading.
+    """Starts consumers that subscribe without a flow control limit and then stop reading.
 
     It uses the generated stubs, because the client library requests only what it consumes. The proof is how far each
     consumer lags behind the end of its partition when the fault ends.
@@ -53,7 +53,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
         self._channels = [open_channel(next(addresses), tls, options) for _ in range(self.plan.consumers)]
         chosen = itertools.cycle(bounds.partition for bounds in partitions)
         begun = await asyncio.gather(
-            *(_take_one(channel, next(chosen)) for channel in self._channels), return_exceptions=True
+            *(_subscribe_and_stall(channel, next(chosen)) for channel in self._channels), return_exceptions=True
         )
         self._begun = [one for one in begun if isinstance(one, _Subscribed)]
         self.proof.evidence["began"] = len(self._begun)
@@ -71,8 +71,8 @@ class SlowConsumersFault(Fault[SlowConsumers]):
             await channel.close(grace=None)
 
 
-async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
-    """Subscribe with unlimited credit, read one response, and leave the rest unread."""
+async def _subscribe_and_stall(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
+    """Subscribe to a partition without a flow control limit, read one response, and leave the rest unread."""
     call = broker_pb2_grpc.BrokerStub(channel).Subscribe()  # type: ignore[call-arg]
     subscription = broker_pb2.Subscription(topic=TOPIC, partition=partition, offset=0)
     await call.write(broker_pb2.SubscribeRequest(subscription=subscription, records=ALL, bytes=ALL))

@@ -31,7 +31,7 @@ STARTS_SECONDS = 15
 class TwinFault(Fault[Twin]):
     """Starts a second process with the id of a running node, which must never serve.
 
-    The twin has the same cluster.yml except for its bind addresses, so its seed is the real cluster. The proof is that
+    The twin has the same cluster.yml except for its bind addresses, so it contacts the real cluster. The proof is that
     it runs and reports what it is waiting for.
     """
 
@@ -148,7 +148,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         moved = partitions[turn % len(partitions)]
         free = [node for node in self.arena.nodes if node not in moved.replicas]
         if not free:
-            raise NotAsPlanned("no replica can be moved, because every node already has one of the partition")
+            raise NotAsPlanned("no replica can be moved, because every node already hosts the partition")
         # The leader's own replica is moved in turn too.
         leaves = moved.replicas[turn // len(partitions) % len(moved.replicas)]
         return await self.arena.admin.cluster.move_replica(TOPIC, moved.partition, leaves, self.arena.rng.choice(free))
@@ -243,12 +243,12 @@ class OutliveFault(Fault[Outlive]):
         await self._outage.heal()
         self.proof.evidence["away"] = self._outage.proof.evidence
         interrupted = 0
-        while interrupted < self.plan.interrupt and await self._says(BEGUN, begun):
+        while interrupted < self.plan.interrupt and await self._wait_for_log(BEGUN, begun):
             begun = self._said(BEGUN)
             await self.arena.processes.kill(node)
             interrupted += 1
             await self.arena.processes.start(node)
-        fetched = await self._says(DONE, done)
+        fetched = await self._wait_for_log(DONE, done)
         self.proof.evidence |= {"interrupted": interrupted, "snapshots_fetched": fetched}
         is_complete = "others_begin_at" in self.proof.evidence and interrupted == self.plan.interrupt
         self.proof.fired = self._outage.proof.fired and fetched > 0 and is_complete
@@ -257,10 +257,10 @@ class OutliveFault(Fault[Outlive]):
         """Return how often `words` appears in the node's log since the run began."""
         return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
 
-    async def _says(self, words: str, before: int) -> int:
+    async def _wait_for_log(self, words: str, before: int) -> int:
         """Wait until the node has logged `words` more than `before` times.
 
-        Returns how many times more, or 0 on timeout.
+        Returns the number of additional occurrences, or 0 on timeout.
         """
         await until(lambda: self._said(words) > before, FETCHED_SECONDS, every_s=0.05)
         return self._said(words) - before
@@ -271,7 +271,8 @@ class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
 
 
 def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
-    """Return whether, in each of a node's partitions, the log start offset has passed the end of that node's copy."""
+    """Return whether, in every partition of a lagging node, the cluster's log start offset (`starts`) is beyond the end
+    of that node's log (`had`)."""
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 

@@ -52,7 +52,7 @@ class _Death(Fault[Die]):
 
 
 class DieFault(_Death, Shimmed[Die]):
-    """Kills a node at a write or sync of any kind."""
+    """Kills a node during a disk write, or just before or after a sync, regardless of what is being written."""
 
     @property
     def _cell(self) -> int:

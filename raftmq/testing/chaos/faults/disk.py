@@ -93,7 +93,7 @@ class PowerCutFault(Mounted[PowerCut]):
     async def inject(self) -> None:
         self.targets = self.choose()
         directories = [self.arena.data_directory(node) for node in self.targets]
-        await asyncio.to_thread(_leave_traces, directories)
+        await asyncio.to_thread(_write_markers, directories)
         self.confirm_role()
         for directory in directories:
             disks.cut_power(directory)
@@ -103,13 +103,13 @@ class PowerCutFault(Mounted[PowerCut]):
         lost = {}
         for node in self.targets:
             await asyncio.to_thread(disks.restore_power, self.arena.data_directory(node))
-            lost[str(node)] = await asyncio.to_thread(_read_traces, self.arena.data_directory(node))
+            lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.arena.data_directory(node))
         self.proof.evidence["files_after"] = lost
         self.proof.fired = bool(lost) and all(found == [SYNCED] for found in lost.values())
         await self.start_ended()
 
 
-def _leave_traces(directories: Sequence[Path]) -> None:
+def _write_markers(directories: Sequence[Path]) -> None:
     for directory in directories:
         with (directory / SYNCED).open("wb") as file:
             file.write(b"x")
@@ -118,8 +118,9 @@ def _leave_traces(directories: Sequence[Path]) -> None:
         (directory / UNSYNCED).write_bytes(b"x")
 
 
-def _read_traces(directory: Path) -> list[str]:
-    """Return which of the two power-cut marker files survived, and remove them, as a node rejects unknown files."""
+def _surviving_markers(directory: Path) -> list[str]:
+    """Return which of the synced and the unsynced marker file survived the power cut. Both are then removed, because a
+    node rejects unknown files in its data directory."""
     found = []
     for name in (SYNCED, UNSYNCED):
         path = directory / name
@@ -202,7 +203,7 @@ def _damage(path: Path, what: str) -> dict[str, int]:
 
 
 def _written_bytes(content: bytes) -> int:
-    """Return the offset at which a file's preallocated zeros begin."""
+    """Return the length of a file's content without its trailing preallocated zeros, and at least 1."""
     return max(1, len(content.rstrip(b"\0")))
 
 
@@ -216,13 +217,14 @@ def _last_line(log: Path, word: str = "") -> str:
 
 
 HOLD_SECONDS = 30
-"""Syncs of write-ahead logs are blocked until the kill, so that there is unsynced data when the power fails.
+"""The time for which syncs of write-ahead logs are blocked before the kill, so that there is unsynced data when the
+power fails.
 
 Other syncs are not blocked: a node that waits for the sync of its sync checkpoint, which is due after a moment of
 idleness, would write nothing to its log.
 """
 WRITES_SECONDS = 5.0
-"""A node under load writes many times a second."""
+"""The time to wait for a write. A node under load writes many times a second."""
 
 
 class UnsyncedLossFault(Shimmed[PowerCut]):

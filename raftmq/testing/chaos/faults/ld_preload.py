@@ -51,11 +51,12 @@ AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
 class _Adjustment(Shimmed[AdjustmentT]):
-    """Sets a parameter of the LD_PRELOAD library, such as a delay. The fault took effect if all targets used it."""
+    """A fault that sets a parameter of the LD_PRELOAD library, such as a sync delay. It took effect if the library
+    applied the parameter in every target node."""
 
     cell: ClassVar[int]
     counter: ClassVar[int]
-    """The cell that says how often the value was used."""
+    """The index of the shared counter of how often the parameter was applied."""
     evidence: ClassVar[str]
 
     @property
@@ -213,7 +214,7 @@ async def _lead(arena: RunContext, node: NodeId) -> int:
                 f"node {node} did not become the leader of any partition within {LEADS_SECONDS:.0f} s of its start"
             )
         for partition in partitions:
-            with suppress(RaftmqError):  # not in sync yet, or the leader already
+            with suppress(RaftmqError):  # the node is not in sync yet, or is already the leader
                 await arena.admin.cluster.transfer_leader(TOPIC, partition, node, timeout_ms=2_000)
         await asyncio.sleep(0.5)
 

@@ -1,4 +1,5 @@
-"""Faults of peer messages, injected in the receiving node. See ``raftmq/testing/chaos/node_faults.py``.
+"""Faults that duplicate, reorder, replay, delay or drop messages between nodes. A wrapper inside the receiving node
+injects them (see ``node_faults``).
 
 This is the only way to duplicate, reorder or replay messages. It also cuts and delays links if there is no
 toxiproxy-server. The proof is the counters of the layer in the nodes.

@@ -1,4 +1,5 @@
-"""Faults that cut or degrade links through a real toxiproxy-server, and pure functions that map them to toxics.
+"""Faults that cut or degrade network links through toxiproxy-server, and pure functions that translate them into
+Toxiproxy's fault rules (toxics).
 
 Node 1 dials node 2 through the proxy ``1-2``, where *upstream* is what node 1 sends and *downstream* is the response.
 The proof is that a probe through one of the links succeeds before the fault and is affected during it. On a link that
@@ -64,7 +65,7 @@ def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, in
 
 
 def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the pairs of nodes that cannot reach each other. The first of `nodes` is the target."""
+    """Return the pairs of nodes that a network partition of this `shape` separates. ``nodes[0]`` is the target."""
     count = len(nodes)
     if shape == "isolate":
         return [(nodes[0], other) for other in nodes[1:]]
@@ -92,7 +93,7 @@ def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
 
 
 def cutting(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
-    """Return the toxics of a cut that drops or holds data instead of refusing connections."""
+    """Return the Toxiproxy toxics that cut the links by discarding or buffering data, while connections stay open."""
     ways = directions(plan, target, peers)
     return black_hole(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
 
@@ -103,7 +104,7 @@ def black_hole(ways: Iterable[Direction]) -> list[Toxic]:
 
 
 def disturbed(plan: Disturb, target: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the links between nodes that the plan affects."""
+    """Return the directed links between nodes, as (source, destination), that a ``disturb`` fault degrades."""
     return [(i, j) for i, j in permutations(nodes, 2) if plan.links == "peers" or target in (i, j)]
 
 
@@ -137,7 +138,7 @@ def owned(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
 
 
 def _on_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
-    """Extend the toxics on links of gRPC clients to the proxied links of Kafka, AMQP and SQS clients."""
+    """Return `toxics`, and copy those on gRPC client links to the same node's Kafka, AMQP and SQS proxies."""
     return [toxic._replace(proxy=name) for toxic in toxics for name in arena.topology.with_protocols([toxic.proxy])]
 
 
@@ -159,7 +160,7 @@ async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> t
 
 
 def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
-    """Choose the target of a cut, and return it with its peers in random order."""
+    """Choose the node to disconnect, and return it together with the other nodes in random order."""
     (target,) = fault.targets = fault.choose()
     peers = [node for node in fault.arena.nodes if node != target]
     fault.arena.rng.shuffle(peers)
@@ -230,7 +231,7 @@ class DisturbFault(Proxied[Disturb]):
         during = await proxy_probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
         present = await proxies.present(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
-        self.proof.fired = bool(present) and before.answered_ms is not None and self._met(before, during)
+        self.proof.fired = bool(present) and before.answered_ms is not None and self._shows_effect(before, during)
 
     async def _slow_to_close(self, proxies: Proxies) -> None:
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
@@ -244,7 +245,7 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
-    def _met(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
+    def _shows_effect(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
         """Return whether a probe of the link shows the effect that this type of toxic should have."""
         attributes = self.plan.attributes
         match self.plan.toxic:

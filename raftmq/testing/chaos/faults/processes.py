@@ -221,7 +221,7 @@ class StarveFault(Fault[Starve]):
         shares = {node: stopped / lasted for node, stopped in self._stopped_s.items()}
         for node, (ran_before, waited_before) in self._before.items():
             pid = self._pids[node]
-            with suppress(OSError):  # it has exited
+            with suppress(OSError):  # the process has exited
                 ran, waited = _ran_and_waited_ns(pid)
                 _pin(pid, os.sched_getaffinity(0))
                 shares[node] = (waited - waited_before) / max(1, ran - ran_before + waited - waited_before)

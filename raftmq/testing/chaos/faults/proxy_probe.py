@@ -54,13 +54,13 @@ class _Connection:
 
     async def write(self, data: bytes) -> None:
         if self._secured is not None:
-            while not await self._is_agreed(self._secured):
+            while not await self._advance_handshake(self._secured):
                 pass
             self._secured.write(data)
             data = self._outgoing.read()
         self.writer.write(data)
 
-    async def _is_agreed(self, secured: ssl.SSLObject) -> bool:
+    async def _advance_handshake(self, secured: ssl.SSLObject) -> bool:
         """Advance the TLS handshake by one step, and return whether it is complete."""
         try:
             secured.do_handshake()
@@ -99,7 +99,7 @@ def _decrypted(secured: ssl.SSLObject) -> bytes:
 
 
 async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = None) -> Seen:
-    """Connect to a loopback port and send pings.
+    """Probe a loopback port by connecting and sending HTTP/2 pings, and return what was observed.
 
     Returns when all are answered, the connection ends, or `seconds` pass.
     """

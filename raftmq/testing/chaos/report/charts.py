@@ -34,7 +34,7 @@ class Bucket:
 
 
 class Span(NamedTuple):
-    """A time span in microseconds. ``node`` is 0 if the span does not belong to a node."""
+    """A period of leadership or unavailability, in microseconds. ``node`` is the leader, or 0 if there is none."""
 
     begin: int
     end: int
@@ -276,10 +276,10 @@ def _lead(axis: Axis, span: Span, top: int) -> str:
 
 
 def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
-    """Return the consecutive leadership periods of a partition that have the same leader and term. In the gap between
-    two such periods, the leader did not answer polls.
+    """Return the pairs of consecutive leadership periods with the same leader and term, between which the leader did
+    not answer status polls.
 
-    A leader holds its term without interruption.
+    The node was still the leader during the gap, because its term did not change.
     """
     return [(a, b) for a, b in pairwise(spans) if (a.node, a.term) == (b.node, b.term)]
 

@@ -36,7 +36,7 @@ class _Kept(NamedTuple):
 
 
 class Synced:
-    """The table of one node's synced file lengths, which survives its process."""
+    """Tracks how much of each of a node's files has been synced. The table is kept in a file, so it survives a kill."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -74,7 +74,7 @@ class Synced:
         return lost
 
     def _files(self, directory: Path) -> Iterator[tuple[Path, int, _Row]]:
-        """Yield each written file with its size and sync record. Some of the files may have been deleted."""
+        """Yield each existing file that the node wrote, with its size and its row in the table of synced lengths."""
         rows = {inode: _Row(length, syncs) for inode, length, syncs, _ in _ROW.iter_unpack(self.path.read_bytes())}
         for path in sorted(directory.rglob("*")):
             try:

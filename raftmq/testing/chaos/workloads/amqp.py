@@ -71,7 +71,7 @@ class _Lost(Exception):
     """The connection or its channel was lost."""
 
 
-class _Line:
+class _Connection:
     """A connection with one channel, which makes pika's callbacks awaitable."""
 
     def __init__(self, address: tuple[str, int]) -> None:
@@ -147,10 +147,10 @@ class _Program:
     rng: random.Random
 
     @asynccontextmanager
-    async def _connected(self) -> AsyncIterator[_Line]:
+    async def _connected(self) -> AsyncIterator[_Connection]:
         """Yield a connection to the next node. Raises _Lost if it fails."""
         addresses = self.load.amqp_addresses
-        line = _Line(addresses[self.turn % len(addresses)])
+        line = _Connection(addresses[self.turn % len(addresses)])
         self.turn += 1
         try:
             await line.open()
@@ -159,7 +159,7 @@ class _Program:
         finally:
             line.drop()
 
-    async def _declare(self, line: _Line) -> None:
+    async def _declare(self, line: _Connection) -> None:
         await line.ask(line.channel.queue_declare, self.load.topic, durable=True, arguments=ARGUMENTS)
 
     def _end_of_life(self) -> float:
@@ -184,7 +184,7 @@ class _Publisher(_Program):
                     self.load.recorder.settle("send", unconfirmed.popitem()[1], "info", error="CONNECTION_LOST")
                 await self._lost(name, error)
 
-    async def _publish(self, line: _Line, name: str, unconfirmed: dict[int, int]) -> None:
+    async def _publish(self, line: _Connection, name: str, unconfirmed: dict[int, int]) -> None:
         """Publish messages. `unconfirmed` maps their sequence numbers to their operations."""
         from pika import BasicProperties
 
@@ -224,7 +224,7 @@ class _Consumer(_Program):
             except _Lost as error:
                 await self._lost(self.name, error)
 
-    async def _consume(self, line: _Line) -> None:
+    async def _consume(self, line: _Connection) -> None:
         load, ends = self.load, self._end_of_life()
         held: list[_Held] = []
         await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
@@ -255,7 +255,7 @@ class _Consumer(_Program):
         recorder.write("deliver", **about, attempt=attempt, failures=0, value=value, key="", left=0)
         held.append((told.delivery_tag, about))
 
-    def _settle(self, line: _Line, held: Sequence[_Held]) -> list[int]:
+    def _settle(self, line: _Connection, held: Sequence[_Held]) -> list[int]:
         """Settle the messages and return the operations of the acknowledgements.
 
         For a requeued message, the only guarantee is that it is redelivered.

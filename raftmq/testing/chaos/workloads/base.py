@@ -23,7 +23,7 @@ TICK_S = 0.02
 
 @dataclass
 class Load:
-    """The context of the workloads of one run. ``stopping`` is set once, at the end of the load."""
+    """The addresses, history recorder and tasks that all workloads share. ``stopping`` is set when the load ends."""
 
     bootstrap: str
     topic: str
@@ -93,7 +93,7 @@ class Load:
 
     @contextmanager
     def operation(self, f: str, **fields: object) -> Iterator[dict[str, Any]]:
-        """Record the operation that the block performs, with its outcome.
+        """Record the ``with`` block in the history as one client operation of kind `f`, with its outcome.
 
         The block puts the response into the yielded dictionary, where an ``error`` key means that the outcome is
         unknown.
@@ -111,7 +111,7 @@ class Load:
         self.recorder.settle(f, op, "info" if "error" in answer else "ok", **answer)
 
     def lives(self, name: str, *, idempotent: bool = True) -> Iterator[str]:
-        """Yield a new name for each incarnation of a producer until the load ends.
+        """Yield a new client name for each restart of a producer, until the load ends.
 
         The checks treat each as a separate client.
         """
@@ -183,11 +183,11 @@ def reason_of(error: BaseException) -> str:
 
 
 def encode(value: int, size: int) -> bytes:
-    """Encode a value as its digits, padded with dots to `size` bytes."""
+    """Encode a number as a record payload: its digits, padded with dots to `size` bytes."""
     return b"%d" % value + b"." * max(0, size - len(str(value)))
 
 
 def decode(data: bytes | None) -> int:
-    """Decode a value, or return -1 if no workload wrote these bytes."""
+    """Return the number in a record payload, or -1 if no workload wrote these bytes."""
     digits = (data or b"").rstrip(b".")
     return int(digits) if digits.isdigit() else -1

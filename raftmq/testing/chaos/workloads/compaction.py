@@ -13,7 +13,7 @@ REQUEST_TIMEOUT_MS = 3_000
 
 
 class Keys:
-    """A writer that tracks the possible values of its keys."""
+    """Writes to a compacted topic, and tracks which values each key may have at the end."""
 
     def __init__(self, plan: NewestOfEachKey, load: Load, number: int, seed: int) -> None:
         self._plan, self._load = plan, load
@@ -46,7 +46,7 @@ class Keys:
                             self._load.recorder.counts["newest ok"] += 1
 
     async def _compare(self, client: Client) -> None:
-        """Record the values that a reader finds missing or stale."""
+        """Read the compacted topic, and record an error if any key is missing, unexpected or has a stale value."""
         async with client.table(self._topic) as table:
             found = dict(table)
         wrong = [key for key, values in self._possible.items() if found.get(key) not in values]

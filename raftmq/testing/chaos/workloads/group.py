@@ -27,7 +27,7 @@ READ_TIMEOUT_MS = 30_000
 OVERSLEPT_S = 1.5
 """How long a zombie stays paused beyond its session timeout."""
 FREEZES = 0.04
-"""Share of its batches after which a zombie is paused."""
+"""The fraction of batches after which a zombie member pauses."""
 
 
 def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
@@ -41,7 +41,7 @@ def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
 
 
 def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """Return the endless coroutine of the member at `position` in the workload."""
+    """Return the coroutine that runs the group member with index `position` until it is cancelled."""
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Member(plan, load, group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
 
@@ -82,7 +82,7 @@ class CommittedOffsets:
             answer |= {"group": self.name, "offsets": offsets}
 
     async def _backlog(self, client: Client) -> int:
-        """Return the lag of the committed offsets. Raises RaftmqError."""
+        """Return the consumer group's lag, based on its committed offsets. Raises RaftmqError."""
         committed = await client.groups.committed(self.name)
         offsets = {partition: found.offset for (_, partition), found in committed.items()}
         return await lag_of(client, self.load.topic, offsets)

@@ -73,7 +73,7 @@ class _ProducerLoop:
                         self._hand_in(producer, name)
             except KafkaException as error:
                 load.recorder.write("died", client=name, error=error.args[0].name(), message=error.args[0].str())
-            while len(producer):  # each record has its outcome after the delivery timeout at the latest
+            while len(producer):  # every record has an outcome once the delivery timeout has passed
                 producer.poll(0)
                 await asyncio.sleep(TICK_S)
 
@@ -166,7 +166,8 @@ class _Member:
         self.assigned += 1
 
     def _ends(self, *_: object) -> None:
-        """Record what was read and forget the uncommitted offsets, because the partitions were revoked or lost.
+        """Handle revoked or lost partitions: add the consumed records to the history, and forget the uncommitted
+        offsets.
 
         ``close`` also calls this, when nothing is left to record.
         """
@@ -183,7 +184,7 @@ class _Member:
         runs[-1][2].append(decode(message.value()))
 
     def _write_read(self) -> None:
-        """Record what was read, with one line per run of consecutive records."""
+        """Add the consumed records to the history, with one line per range of consecutive offsets."""
         recorder = self.load.recorder
         for partition, offset, values in self.runs:
             name, end = self.load.partition_name(partition), offset + len(values)
@@ -206,7 +207,7 @@ class _Member:
         self.runs.clear()
 
     def _commit(self, consumer: Consumer) -> None:
-        """Start to commit what was read, unless a commit is in flight."""
+        """Start an asynchronous commit of the consumed offsets, unless one is in flight."""
         from confluent_kafka import KafkaException, TopicPartition
 
         load = self.load
@@ -229,7 +230,8 @@ class _Member:
             load.recorder.settle("commit", op, "fail", error=error.args[0].name())
 
     def _answered(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
-        """Handle the response to a commit. ``poll`` calls this, and so does ``close`` when no commit is awaited."""
+        """Record the outcome of an offset commit. The Kafka client calls this from ``poll``, and also from ``close``
+        when no commit is in flight."""
         op, self.op = self.op, None
         if op is None:
             return

@@ -1,4 +1,4 @@
-"""The workloads for plain topics.
+"""The workloads that use topics directly, without queue groups, consumer groups or transactions.
 
 They are steady producers, consumers, requests for end offsets, successive owners of one producer id, and clients that
 repeatedly create, list and delete topics.
@@ -213,7 +213,7 @@ class Succession:
         await asyncio.gather(*owners)
 
     async def _own(self, producer: int, epoch: int) -> None:
-        """Send batches, retrying each one until it has a definite response."""
+        """Produce with this producer id and epoch until it is fenced, an outcome is unknown or the load ends."""
         name, load = f"{self._name} epoch {epoch}", self._load
         load.recorder.write("client", client=name, idempotent=True, producer=str(producer), epoch=epoch)
         sequence = rejections = 0
@@ -226,7 +226,7 @@ class Succession:
             if outcome == "ok":
                 sequence, rejections = sequence + 1, 0
             elif outcome == "info":
-                return  # its sequence number may be spent, so this owner cannot continue
+                return  # the sequence number may have been used, so this producer cannot continue
             else:
                 rejections += 1
 

@@ -168,7 +168,8 @@ class _Message:
 class _Worker(_Program):
     """A worker that processes the messages of a response in order.
 
-    In a FIFO queue, it abandons those after one that it could not delete. After the load ends, it deletes all messages.
+    In a FIFO queue, it abandons the rest of a response if it cannot delete a message. After the load ends, it deletes
+    all messages.
     """
 
     async def run(self) -> None:
@@ -209,7 +210,7 @@ class _Worker(_Program):
                 if word == "delete":
                     done.append(self._finished(message))
                     continue
-                goes_on = await self._take_time(message, word)
+                goes_on = await self._process_slowly(message, word)
             else:
                 goes_on = False
             if self.plan.fifo and not goes_on:
@@ -229,7 +230,7 @@ class _Worker(_Program):
             recorder.write("deliver", t=now, **message.about, **message.told, left=message.until - now)
         return now < message.until
 
-    async def _take_time(self, message: _Message, word: str) -> bool:
+    async def _process_slowly(self, message: _Message, word: str) -> bool:
         """Abandon the message, or change its visibility timeout and then process it. Returns whether it was deleted."""
         visibility_s = self.plan.visibility_s
         if word == "desert":

@@ -20,7 +20,7 @@ def producer_name(number: int, position: int) -> str:
 
 
 class GivenUp(Exception):
-    """The producer aborts its transaction on purpose."""
+    """Raised inside a transaction to abort it on purpose."""
 
 
 @dataclass(slots=True)

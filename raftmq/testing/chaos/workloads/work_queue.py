@@ -44,7 +44,7 @@ def start(plan: WorkQueue, load: Load, number: int, seed: int) -> None:
 
 
 def worker(plan: WorkQueue, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """Return the endless coroutine of the worker at `position` in the workload."""
+    """Return the coroutine that runs the worker with index `position` until it is cancelled."""
     kind = _kinds(plan)[position]
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Worker(plan, load, _group_name(number), names(plan, number)[position], kind, rng).run()
@@ -117,7 +117,7 @@ class WatchedQueue:
                     return
 
     async def backlog(self, client: Client) -> int:
-        """Return the number of unfinished messages that are not parked. Raises RaftmqError."""
+        """Return the number of unfinished messages that are not parked (set aside). Raises RaftmqError."""
         _, counts = await client.queues.describe_group(self.load.topic, self.name)
         return sum(partition.backlog - partition.parked for partition in counts)
 
@@ -257,7 +257,8 @@ class _Worker:
         }
 
     async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
-        """Settle the message or extend its lease, and record the call.
+        """Acknowledge, release, retry or park (set aside) the message, or extend its lease, and record the call in the
+        history.
 
         `alone_ms` sets a lease for this message only.
         """
@@ -283,7 +284,7 @@ class _Worker:
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
     async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:
-        """Acknowledge a message and publish its result atomically.
+        """Acknowledge a message and, in the same atomic call, publish the output records of processing it.
 
         Each message counts as a separate producer in the history, because there is no order between results. Raises
         RaftmqError if the call fails.
@@ -295,7 +296,7 @@ class _Worker:
             try:
                 receipt = await message.ack_and_publish(records)
             finally:
-                message.settled()  # or it would use up credit until it is redelivered
+                message.settled()  # otherwise it would count against the prefetch limit until it is redelivered
             assert receipt is not None, "no key was sent by which the work could be known"
             offset = -1 if receipt.base_offset is None else receipt.base_offset
             answer |= {"offset": offset, "epoch": receipt.leader_epoch, "duplicate": receipt.duplicate}

@@ -1,4 +1,4 @@
-"""The properties that every history must have.
+"""The correctness and availability checks (properties) that are run on the recorded history of a test.
 
 Each is a pure function of the history. Its docstring states the property and is printed in reports, and a code such as
 ``L1`` at its start is the property's id. All checks take time linear in the number of events, except for sorting.
@@ -34,7 +34,7 @@ class Check:
     name: str
     run: Callable[[History], Findings]
     statement: str
-    """The property in words. It begins with the property's short name in the documents, if it has one."""
+    """The description of the property. It begins with the property's id, such as ``L1``, if it has one."""
 
 
 _PROPERTIES: tuple[Callable[..., Findings], ...] = (

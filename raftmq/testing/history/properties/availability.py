@@ -16,7 +16,7 @@ SHORTEST_US = 100_000
 
 
 class Outage(NamedTuple):
-    """A time span in which records waited, and no record was acknowledged. Times are microseconds."""
+    """A period in which sends to a partition were pending and none was acknowledged. Times are in microseconds."""
 
     begin: int
     end: int

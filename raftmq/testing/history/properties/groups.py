@@ -140,7 +140,7 @@ def _by_epoch(group: Group, partition: str, found: Findings) -> None:
 
 
 def group_owners(history: History) -> Findings:
-    """O4. A partition has one owner.
+    """O4. A partition is assigned to only one member of a consumer group at a time.
 
     No two members own it in the same epoch, and a member that receives its records is its latest assignee (KIP-848).
     Commits by other members are checked by group-fencing. Exceptions: with wrong clocks, a member may consider its
@@ -174,7 +174,7 @@ def group_owners(history: History) -> Findings:
 
 
 def group_delivered(history: History) -> Findings:
-    """O5. Only processed records are committed.
+    """O5. A consumer group commits an offset only after it has processed the records before it.
 
     Every record from the group's starting offset up to the offset of a commit request was processed by a member before
     that request. A group that commits before processing has the opposite guarantee: no record is delivered twice.

@@ -24,7 +24,7 @@ class Latency(NamedTuple):
     before_ms: float | None
     at_the_end_ms: float | None
     back: int | None
-    """When, after the last fault, the latency was at most twice the latency before the first fault again."""
+    """The time after the last fault at which the latency fell back to at most twice its initial value."""
     last: int
     """When the last record was acknowledged."""
 

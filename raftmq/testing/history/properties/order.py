@@ -11,7 +11,7 @@ from raftmq.testing.history.properties.recovery_limits import Bounds
 
 
 def real_time_order(history: History) -> Findings:
-    """L6. Offsets follow real time.
+    """L6. The order of offsets agrees with the real-time order of sends.
 
     A record that was sent after another one was acknowledged has the higher offset, whichever producers sent them.
     """
@@ -164,8 +164,7 @@ def _first_skipped(history: History, partition: int, before: int, offset: int) -
 
 
 Fact = tuple[int, int, int, str]
-"""When a client learned the fact, the partition, the least end that follows from the fact, and how the client learned
-it."""
+"""A lower bound on a partition's end offset: when a client learned it, the partition, the bound, and its source."""
 
 
 def latest_offset(history: History) -> Findings:

@@ -33,7 +33,7 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 
 
 def queue_tokens(history: History) -> Findings:
-    """Q1. A delivery token is exclusive.
+    """Q1. A delivery token, which identifies one lease of a message, belongs to only one worker.
 
     No token is given to two workers, and at most one kind of settlement (acknowledge, release, retry or park) is
     accepted for it. A settlement that is sent while a worker holds the message under a newer token is rejected, unless
@@ -191,7 +191,7 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
 
 
 def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
-    """Return the least and the most by which a delivery can have raised the failure count of a redelivered message."""
+    """Return the minimum and maximum amount by which this delivery can have increased the message's failure count."""
     ended = [
         settlement
         for settlement in queue.said(delivery)
@@ -272,7 +272,7 @@ def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found
 
 
 def _until(queue: Queue, delivery: Delivery) -> int:
-    """Return until when the worker held the message, by its own clock.
+    """Return the time at which the worker stopped holding the message's lease, by the worker's own clock.
 
     Sending any settlement other than an extension ends this time. An extension of this message alone may shorten it.
     """
@@ -405,7 +405,7 @@ def _closed(queue: Queue) -> dict[Message, int]:
 
 
 def queue_effectively_once(history: History) -> Findings:
-    """Q8. Acknowledging and publishing is atomic.
+    """Q8. Acknowledging a message and publishing its output in one call is atomic.
 
     A result is the output that a worker publishes together with an acknowledgement. The log has at most one result per
     message, and a message with a result is done and is not redelivered. A done message whose acknowledgements all had

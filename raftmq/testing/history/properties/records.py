@@ -17,7 +17,7 @@ _AHEAD_MAX = 1_000_000
 
 
 def offset_agreement(history: History) -> Findings:
-    """L1. Each offset holds one record.
+    """L1. All clients see the same record at a given offset.
 
     The producer's receipt, all consumers and the final read agree on the record at an offset of a partition.
     """
@@ -46,8 +46,8 @@ def offset_agreement(history: History) -> Findings:
 
 
 class _Known:
-    """The known values at a partition's offsets. Most offsets are dense and are stored in a column; the few offsets far
-    beyond it are stored in a dictionary."""
+    """The record values seen at a partition's offsets. They are stored in an array, except for outliers far beyond its
+    end, which go into a dictionary."""
 
     def __init__(self) -> None:
         self._dense: array[int] = array("q")
@@ -130,7 +130,7 @@ def _told(history: History, row: int) -> str:
 
 
 def delivered(history: History) -> Findings:
-    """L4. Every record reaches its readers.
+    """L4. Every acknowledged record can be read, and is delivered to every consumer.
 
     After the load has ended and all faults are healed, the final read has every offset up to the highest acknowledged
     one, and every consumer receives every record before the run times out.
@@ -188,7 +188,7 @@ def _consumed(history: History, found: Findings) -> None:
 
 
 def _consumer(reader: str) -> str:
-    """Return the consumer that a session belongs to. Each of its sessions continues where the previous one ended."""
+    """Return the consumer's name from a reader name of the form "NAME session N"."""
     return reader.rpartition(" session ")[0]
 
 
@@ -221,7 +221,7 @@ def _judge(history: History, found: Findings, partition: int, value: int, offset
 
 
 def no_dirty_read(history: History, bounds: Bounds) -> Findings:
-    """L9. There are no dirty reads.
+    """L9. Consumers never receive a record that is later lost or replaced (a dirty read).
 
     A record that a consumer received is at the same offset at the end of the run, unless retention has removed it.
     """

@@ -27,7 +27,7 @@ class Bounds:
     unavailable_s_min: float | None = None
     elections_max: int | None = None
     retention_bytes: int = 0
-    """The retention of each partition of the load's topic. 0: no records are removed."""
+    """The retention limit per partition of the workload topic. 0 means that no records are removed."""
     resume_s: float = 30.0
 
 

@@ -1,4 +1,4 @@
-"""C2 and C5: topics are created and deleted only on request."""
+"""Checks that topics appear and disappear only when a client creates or deletes them (properties C2 and C5)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def topics(history: History) -> Findings:
         made, deleted = ([c for c in changes if c.action == action] for action in ("create", "delete"))
         _one_creation_wins(found, name, made, deleted)
         known += [*_known(made, deleted), *_known(deleted, made)]
-    _as_answered(found, known, _in_peace(history))
+    _check_listings(found, known, _undisturbed_listings(history))
     _ids_are_unique(history, found)
     return found
 
@@ -95,7 +95,7 @@ def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation])
             yield _Known(change.returned + HEARD_WITHIN_US, end, until, change)
 
 
-def _as_answered(found: Findings, known: list[_Known], listings: Iterable[TopicOperation]) -> None:
+def _check_listings(found: Findings, known: list[_Known], listings: Iterable[TopicOperation]) -> None:
     """Check that each topic listing includes the topics known to exist at that time, and omits those known to be
     deleted.
     """
@@ -126,8 +126,8 @@ def _as_answered(found: Findings, known: list[_Known], listings: Iterable[TopicO
                     found.add(f"topic {name}, {violation} at {seconds(listing.invoked)}")
 
 
-def _in_peace(history: History) -> Iterator[TopicOperation]:
-    """Yield the listings that no fault can have affected."""
+def _undisturbed_listings(history: History) -> Iterator[TopicOperation]:
+    """Yield the successful topic listings that did not overlap a fault or the recovery period after one."""
     spans = history.fault_spans
     for operation in history.topics:
         if operation.action == "list" and operation.outcome is Outcome.OK:

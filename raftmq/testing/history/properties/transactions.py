@@ -1,4 +1,4 @@
-"""T1: the atomicity of transactions."""
+"""Checks that transactions are atomic (property T1)."""
 
 from __future__ import annotations
 
