@@ -201,8 +201,21 @@ async def watch_usage(processes: Processes, recorder: Recorder) -> None:
 def _resources(pid: int | None) -> dict[str, int]:
     """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
     here = Path(f"/proc/{pid}")
-    threads, files = (len(list((here / name).iterdir())) for name in ("task", "fd"))
-    return {"threads": threads, "files": files, "memory": int((here / "statm").read_text().split()[1]) * _PAGE}
+    threads, memory = len(list((here / "task").iterdir())), int((here / "statm").read_text().split()[1]) * _PAGE
+    return {"threads": threads, "files": _open_files(here), "memory": memory}
+
+
+def _open_files(process: Path) -> int:
+    """Count the file descriptors of the process whose folder in /proc is `process`, without RocksDB's table files.
+
+    Those grow with the data and with every restart, up to a limit that the store sets. One that stays open after its
+    deletion is a leak, and is counted because the kernel appends "(deleted)" to its name.
+    """
+    count = 0
+    for descriptor in (process / "fd").iterdir():
+        with suppress(FileNotFoundError):  # it has been closed
+            count += descriptor.readlink().suffix not in (".sst", ".blob")
+    return count
 
 
 def _disk_bytes(directory: Path) -> int:

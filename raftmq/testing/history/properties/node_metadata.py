@@ -106,6 +106,7 @@ def resources(history: History) -> Findings:
 
     When the cluster is idle again, nodes have about as many threads and open files, and as much memory, as before the
     first fault. Because they had only just started then, they may grow by 5 % plus 32 threads, 48 files or 256 MiB.
+    Open files do not include RocksDB's table files, which grow with the data.
     """
     found = Findings()
     first: dict[int, Resources] = {}

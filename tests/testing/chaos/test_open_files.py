@@ -1,0 +1,24 @@
+"""Which open files count as a possible leak."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+from raftmq.testing.chaos import observer
+
+
+def test_table_files_count_only_once_they_are_deleted(tmp_path: Path) -> None:
+    paths = [tmp_path / name for name in ("000001.sst", "000002.blob", "000003.log")]
+    with ExitStack() as stack:
+        descriptors = [stack.enter_context(path.open("w")).fileno() for path in paths]
+        process = stack.enter_context(
+            subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=descriptors, bufsize=0)
+        )
+        process.stdin.write(b"x")
+        assert process.stdout.read(1) == b"x"  # It has started, and closed what it opened for that.
+        standard_streams = 3
+        assert observer._resources(process.pid)["files"] == standard_streams + 1
+        paths[0].unlink()
+        assert observer._resources(process.pid)["files"] == standard_streams + 2
