@@ -62,7 +62,7 @@ class _Assignment:
         return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
 
     def keep(self, before: Mapping[TopicPartition, str]) -> None:
-        """Let each member keep its previous partitions, as far as its subscriptions and its share allow.
+        """Let each member keep its previous partitions, if it still subscribes to them, up to its fair share.
 
         Each member first keeps at most the base number of partitions. Members that had more then keep one extra, as
         long as extra partitions remain.
@@ -89,7 +89,7 @@ class _Assignment:
                 above[readers] += 1
 
     def fill_near(self) -> None:
-        """Assign as many of the remaining partitions as possible to rack-local members, without losing locality.
+        """Assign as many unassigned partitions as possible to members in a rack that holds a replica of the partition.
 
         If those members are full, one of them may pass a partition to another member that is also local to it. This is
         a search for augmenting paths in a matching (Berge). It runs over racks instead of members, because all members
@@ -137,7 +137,7 @@ class _Assignment:
         held[readers, rack][self._racks[key]].append(key)
 
     def _with_room(self, readers: tuple[str, ...], rack: str) -> str | None:
-        """Return the least loaded member in a rack, if it may take another partition."""
+        """Return the member with the fewest partitions in a rack, or None if it already has its fair share."""
         least, greater = self._most[readers]
         if (readers, rack) not in self._places:
             self._places[readers, rack] = [reader for reader in readers if self._members[reader].rack == rack]
@@ -194,7 +194,8 @@ class _Assignment:
 
 
 def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
-    """Return, for each set of subscribers, the base number of partitions per member and how many get one extra.
+    """Compute each member's fair share of partitions. For each set of members that subscribe to the same topics, return
+    the number of partitions per member, and how many members get one more.
 
     This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``level`` corrects.
     """

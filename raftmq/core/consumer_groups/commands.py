@@ -36,7 +36,9 @@ _VERSIONS = range(VERSION, NUMBERED_VERSION + 1)
 
 @frozen
 class Join:
-    """Adds a member, or updates the topics or settings of an existing one. `assignor` None keeps the group's."""
+    """Adds a member to a consumer group, or updates the topics or settings of an existing member. If `assignor` is
+    None, the group keeps its current partition assignor.
+    """
 
     member: Member
     assignor: Assignor | None
@@ -58,7 +60,9 @@ class Expire:
 
 @frozen
 class ConfirmRevocation:
-    """Confirms that a member, which has seen `member_epoch`, has stopped reading `partitions`."""
+    """Confirms that a group member has stopped reading the revoked `partitions`, so that they can be reassigned.
+    `member_epoch` is the latest epoch that the member has seen.
+    """
 
     member_id: str
     member_epoch: int

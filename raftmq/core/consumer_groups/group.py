@@ -175,7 +175,7 @@ class ConsumerGroup:
         self._assign()
 
     def expect_room(self, member: Member) -> None:
-        """Raise PreconditionFailed if the subscriptions of `member` would exceed the group's limit."""
+        """Raise PreconditionFailed if adding `member` would exceed the group's limit on topic subscriptions."""
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
             raise PreconditionFailed(
@@ -191,7 +191,8 @@ class ConsumerGroup:
         self._assign()
 
     def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
-        """Record that the member, which has seen `epoch`, has stopped reading `partitions`. Raises UnknownMember.
+        """Record that a member has stopped reading the revoked `partitions`, so that they can be reassigned. `epoch` is
+        the latest member epoch that it has seen. Raises UnknownMember.
 
         Partitions that are not being revoked are ignored. So are those revoked in a later epoch, because the member may
         have got them back in between.
@@ -205,8 +206,8 @@ class ConsumerGroup:
         self._settle()
 
     def topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
-        """Replace the topic metadata, and return the partitions whose offsets were dropped with the `deleted`
-        topics.
+        """Update the metadata of the subscribed topics, and drop the committed offsets of the `deleted` topics. Return
+        the partitions whose offsets were dropped.
         """
         before = dict(self.facts)
         self.facts = {}
@@ -345,15 +346,17 @@ class ConsumerGroup:
             )
 
     def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
-        """Raise UnknownMember or StaleMember unless the member, in `epoch`, may commit to all of these partitions."""
+        """Raise UnknownMember or StaleMember unless the member, at member epoch `epoch`, may commit offsets for all of
+        these partitions.
+        """
         self.expect_committer(member_id)
         for key in keys:
             if (error := self._rejection(member_id, epoch, key)) is not None:
                 raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
-        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the group's offset metadata
-        limit.
+        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the limit on the total size of the
+        metadata strings that are stored with the group's offsets.
         """
         more = sum(len(position.metadata) for _, position in wanted)
         if not more:
@@ -440,12 +443,12 @@ class ConsumerGroup:
 
     @property
     def last_committed(self) -> int:
-        """The log tick of the group's newest commit, or 0 if it has none."""
+        """The time of the group's latest offset commit on the log's clock, or 0 if it has no committed offsets."""
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """Raise GroupNotEmpty if the group has members and its membership or subscriptions have changed since the group
-        generation `unread_in`.
+        """Guard a deletion of offsets against a race with consumers. Raise GroupNotEmpty if the group has members and
+        has changed since generation `unread_in`, in which no member was found to read the topic.
         """
         if unread_in != self.generation:
             self.expect_empty()

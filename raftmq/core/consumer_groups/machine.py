@@ -86,7 +86,7 @@ class GroupsMachine(StateMachine):
             group.pending.changed.clear()
 
     def take_rows(self) -> list[StateRow]:
-        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
+        """Return the storage rows that changed since the last call, in key order, to be written in one batch."""
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -113,7 +113,7 @@ class GroupsMachine(StateMachine):
         return taken
 
     def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
-        """Encode a producer's row, or return None if the producer was forgotten."""
+        """Encode a transactional producer's state in one group for storage, or return None if that state is gone."""
         producer, group = self.producers.get(known), self.groups.get(known[0])
         if producer is None:
             return None
@@ -200,7 +200,9 @@ class GroupsMachine(StateMachine):
     # -- transactions ----------------------------------------------------------------------------------------------
 
     def _expect_turn(self, name: str, change: Change) -> None:
-        """Raise FencedProducer or NotReady if a commit does not belong to the producer's current transaction."""
+        """Reject a transactional offset commit from a stale producer epoch (FencedProducer), or one that arrives before
+        the producer's previous transaction has ended in this group (NotReady).
+        """
         if not isinstance(change, commands.Commit) or not change.producer_id:
             return
         known = self.producers.get((name, change.producer_id))
@@ -212,8 +214,8 @@ class GroupsMachine(StateMachine):
         return group is not None and bool(group.pending.of(producer_id))
 
     def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
-        """Record that a transactional producer was active in the consumer group `name`. `number` is the sequence number
-        of the entry's commit or abort marker, if it has one.
+        """Update a transactional producer's epoch and time of last activity in the consumer group `name`. If the entry
+        commits or aborts a transaction, `number` is the sequence number of that transaction marker.
         """
         known = self.producers.pop((name, producer_id), None)
         last_end = known.last_end if known is not None and known.epoch == epoch else 0
@@ -269,7 +271,7 @@ class GroupsMachine(StateMachine):
                 raise UnknownGroup(f"there is no group {name}", field="group")
 
     def expect_possible(self, name: str, change: Change) -> None:
-        """Raise the error that would reject `change` as a whole if it were applied now.
+        """Validate a consumer group change before it is proposed, by raising the error that applying it would cause.
 
         This also checks the limits on what replicas hold. The coordinator enforces those, not the log, so concurrent
         requests may exceed them together.

@@ -104,7 +104,7 @@ class PendingOffsets:
 
 @frozen
 class ProducerEpoch:
-    """The state of a producer that commits offsets in a group."""
+    """The epoch and last activity of a transactional producer that commits offsets in a consumer group."""
 
     epoch: int
     """The epoch of its open transaction, or of its next one."""

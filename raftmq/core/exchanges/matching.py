@@ -39,7 +39,9 @@ class Matcher:
             self._add(binding)
 
     def following(self, exchange: ExchangeRecord) -> Matcher:
-        """Return a matcher for a newer version of `exchange`, updating this one in place if the changes are known."""
+        """Return a matcher for a newer version of `exchange`. If it is known which bindings were added and removed,
+        update this matcher's index and return it, instead of building a new one.
+        """
         before, bindings = self.exchange.bindings, exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
@@ -111,7 +113,9 @@ class _Place:
 
 
 def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
-    """Return the bindings whose patterns match all of `words`, each with its position."""
+    """Return the bindings whose wildcard patterns match a routing key, given as its dot-separated `words`. Each comes
+    with its position in the order in which the bindings were added.
+    """
     places = _with_none(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}
@@ -127,8 +131,8 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
 
 
 def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
-    """Add the trie nodes that the ``#`` wildcard reaches by matching zero words. `places` is a dict because a set has
-    no stable order.
+    """Extend the set of trie nodes `places` with those that a ``#`` wildcard reaches by matching zero words. The set is
+    stored as a dict to keep its order stable.
     """
     waiting = list(places)
     while waiting:

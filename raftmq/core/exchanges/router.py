@@ -23,7 +23,7 @@ NAME_SHOWN = 100
 
 @frozen
 class Step:
-    """The result of matching a record at one exchange."""
+    """One hop of a record's route: the bindings of one exchange that match it, or the alternate exchange."""
 
     exchange: str
     bindings: tuple[Binding, ...]
@@ -43,7 +43,9 @@ class Route:
     """
 
     def unless_refused(self) -> Route:
-        """Return the route, or raise PreconditionFailed if it has a `rejection`."""
+        """Return this route, or raise PreconditionFailed if routing rejected the record, with `rejection` as the
+        reason.
+        """
         if self.rejection:
             raise PreconditionFailed(self.rejection, field="exchange")
         return self
@@ -94,7 +96,7 @@ class Router:
         return Route(tuple(topics), tuple(steps))
 
     def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
-        """Match a record at one exchange."""
+        """Find the bindings of the exchange `name` that match a record, or its alternate exchange if none does."""
         matcher, exchange = self._matchers.get(name), self.exchanges[name]
         if matcher is None or matcher.exchange is not exchange:
             matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)

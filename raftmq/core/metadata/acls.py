@@ -57,7 +57,9 @@ def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[Rule
 
 
 def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
-    """Return the event that changes the `given` rules. `combine` merges a rule's current and given operations."""
+    """Return the metadata event that applies the `given` ACL rules, or no event if nothing would change. `combine` adds
+    or removes the given permission bits in an existing rule.
+    """
     wanted: dict[tuple[str, Resource, str], Rule] = {}
     for position, rule in enumerate(given):
         check_rule(rule, f"rules[{position}]")

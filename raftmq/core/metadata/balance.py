@@ -82,7 +82,9 @@ class BalancePlan:
 
 
 def movable(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[ReplicaId, ...]:
-    """Return the replicas that can be replaced now without reducing the number in sync, even if the new one fails."""
+    """Return the replicas of a partition that a rebalance may move now. Replacing one of them does not reduce the
+    number of in-sync replicas, even if the new replica fails.
+    """
     late = tuple(replica for replica in partition.replicas if replica.node not in in_sync)
     if partition.move is not None or len(late) > 1 or len(in_sync) < majority(len(partition.replicas)):
         return ()
@@ -264,7 +266,9 @@ class _Draft:
         return (self._bytes[node] + more) / self._capacity[node]
 
     def _excess(self, node: NodeId, more: int) -> float:
-        """Return how far the node's disk usage would be outside the tolerated range with `more` additional bytes."""
+        """Return by how much the node's disk usage would deviate from the cluster average, beyond the tolerance, if it
+        stored `more` additional bytes.
+        """
         return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
 
     def _has_room(self, node: NodeId, size: int) -> bool:

@@ -55,7 +55,7 @@ class NodeRegistered:
 
     @property
     def host_id(self) -> NodeId:
-        """The id of the main process on this node's host."""
+        """The id that identifies this node's host. A host can run several nodes, and is named after its main one."""
         return self.parent or self.id.node
 
 
@@ -109,7 +109,9 @@ class PartitionsAdded:
 
 @frozen
 class MirrorSourceSet:
-    """A new topic became a mirror of `source`, or was promoted if `source` is empty. Its version rises by one."""
+    """A new topic became a read-only mirror of the remote topic `source`. If `source` is empty, a mirror was promoted
+    to a writable topic instead. The topic's version rises by one.
+    """
 
     topic_id: int
     source: str
@@ -122,7 +124,7 @@ class TopicDeleted:
 
 @frozen
 class ProducerIdsAllocated:
-    """`node` may assign the producer ids `first` to `first + count - 1` to producers."""
+    """A block of `count` producer ids, starting at `first`, was reserved for `node` to hand out to producers."""
 
     node: NodeId
     first: ProducerId
@@ -162,7 +164,8 @@ class OperationKind(IntEnum):
 
     @property
     def written(self) -> OperationKind:
-        """The operation kind as it is written to the log and the API, where a balance appears as adding node 0.
+        """The operation kind to store in the log and report in the API. For compatibility with older releases, a
+        rebalance is encoded as adding node 0.
 
         Node 0 does not exist, and this encoding lets releases without balancing read the event. If such a release leads
         the controller, it finishes the moves in progress and begins no others, and the balance can be cancelled.
@@ -274,7 +277,9 @@ def decode(body: bytes, version: int) -> list[Event]:
 
 
 def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
-    """Decode like `decode`, and also return the index before which the entry truncates the log, or 0."""
+    """Decode a metadata log entry into its events and the index before which it truncates the log (0 if it does not).
+    Raises PoisonEntry if this release does not understand the entry.
+    """
     if version != VERSION:
         raise PoisonEntry(
             f"the metadata events have version {version}, but this node supports {VERSION} and must be upgraded"

@@ -98,7 +98,9 @@ class Bindings(Collection[Binding]):
 
     @classmethod
     def restored(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
-        """Return the bindings that a snapshot holds. `positions` must be in ascending order."""
+        """Rebuild an exchange's bindings from a metadata snapshot. `positions` maps each binding to its place in the
+        order of creation, and must be sorted by that.
+        """
         bindings = cls()
         bindings.positions, bindings.next_position = SharedMap(positions), next_position
         return bindings
@@ -151,7 +153,9 @@ class ExchangeRecord(ExchangeDeclared):
 
     @property
     def effective_alternate(self) -> str:
-        """The exchange's own alternate, or else that of its policy, which need not exist."""
+        """The name of the alternate exchange: the one that was declared, or else the one that a policy sets. An
+        exchange of that name need not exist.
+        """
         return self.alternate or ("" if self.policy is None else self.policy.alternate)
 
 
@@ -226,7 +230,7 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
 
 
 def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
-    """Build the index of the bindings and alternates that lead to each topic and exchange."""
+    """Build the reverse index from each topic or exchange to the bindings and alternate exchange links into it."""
     ways: dict[Destination, dict[Way, None]] = {}
     for exchange in exchanges:
         if exchange.alternate:
@@ -324,7 +328,7 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
 
 
 def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -> list[ExchangeEvent]:
-    """Replace an exchange's label.
+    """Replace an exchange's label, an opaque string that the declaring client stores with the exchange.
 
     Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the current label is neither `before` nor `label`.
     """

@@ -168,7 +168,7 @@ def batch_bytes_max(cluster_version: int) -> int:
 
 
 def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
-    """Return `settings`, with those that the cluster version does not support yet (DUE_TIMES) reset to defaults.
+    """Return the queue `settings` with those that need a newer cluster version than this one reset to defaults.
 
     Front ends use this so that their clients can still create queues during an upgrade.
     """
@@ -207,8 +207,8 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
 
 
 def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
-    """Check that the cluster version supports the events `decided`, and return them. In a new cluster, an event that
-    raises the version is prepended if they need one.
+    """Check that the cluster version supports the metadata events `decided`, and return the events to propose. A new
+    cluster is upgraded automatically: if the events need a higher version, an event that raises it comes first.
 
     `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
@@ -260,8 +260,9 @@ def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) 
 
 @frozen
 class Hold:
-    """Why the cluster version has not risen although all nodes understand a newer version. It waits so that the nodes
-    can still be downgraded."""
+    """The reason why the automatic upgrade of the cluster version is postponed although all nodes support a newer
+    version. Until the version rises, the nodes can still be downgraded.
+    """
 
     version: int
     """The newer version."""

@@ -22,7 +22,9 @@ def host_of(image: MetadataImage, node: NodeId) -> NodeId:
 
 
 def with_processes(image: MetadataImage, node: NodeId) -> list[NodeRecord]:
-    """Return a node followed by its additional processes, if it has any. An operation on `node` covers all of them."""
+    """Return a node together with the nodes that run as additional processes on its host, in id order. Cluster
+    operations on `node`, such as a drain, cover all of them.
+    """
     return [known for number, known in sorted(image.nodes.items()) if node in (number, known.parent)]
 
 

@@ -99,7 +99,7 @@ class TopicRecord:
 
 
 class OperationState(IntEnum):
-    """The state of an operation. The numbers are on disk: never change or reuse a number."""
+    """The state of a cluster operation, such as a node drain. The numbers are on disk: never change or reuse one."""
 
     RUNNING = 1
     CANCELLING = 2
@@ -139,7 +139,7 @@ def is_vacant(replica: ReplicaId) -> bool:
 
 
 def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
-    """Return the replicas that are assigned to a disk, leaving out vacant placeholders.
+    """Return the replicas that exist on a disk, without the placeholders that stand for lost replicas.
 
     Vacant replicas occur only in a partition that was recovered without a majority and has not regained all of its
     replicas.
@@ -266,7 +266,7 @@ class MetadataImage:
         return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
 
     def moves_of(self, operation: int) -> list[PartitionRecord]:
-        """Return the partitions in which this operation has a move in progress, sorted by group."""
+        """Return the partitions in which a cluster operation is now moving a replica, sorted by Raft group id."""
         moving = (
             partition
             for _, partition in self.partitions()
@@ -427,7 +427,7 @@ class MetadataImage:
         return replace(self, nodes=with_changes(self.nodes, {node: replace(self.nodes[node], **changes)}))
 
     def _with_leaving(self, node: NodeId, leaving: bool) -> MetadataImage:
-        """Mark a node and its additional processes as drained, or as in service."""
+        """Set or clear the drained flag of a node, and of the nodes that run as additional processes on its host."""
         covered = {number: known for number, known in self.nodes.items() if node in (number, known.parent)}
         changed = {number: replace(known, leaving=leaving) for number, known in covered.items()}
         return replace(self, nodes=with_changes(self.nodes, changed))

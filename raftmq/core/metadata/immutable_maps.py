@@ -25,7 +25,7 @@ _ABSENT: Any = object()
 
 
 class _Change(Generic[KeyT]):
-    """The keys in which a mapping differs from its parent, linked to the parent's own change."""
+    """One link in the change history of a mapping: the keys that one update changed, and the previous link."""
 
     __slots__ = ("before", "count", "keys")
 
@@ -149,7 +149,7 @@ def differences(
 
 
 def changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT]:
-    """Return the keys whose values differ between two mappings, as found by `differences`."""
+    """Return the keys that were added, removed or replaced between two mappings. Values are compared by identity."""
     if after is before:
         return []
     if not before:

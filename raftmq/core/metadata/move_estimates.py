@@ -42,7 +42,9 @@ class Outlook:
 
 
 def moves_of(image: MetadataImage, operation: OperationRecord) -> list[MoveBegun]:
-    """Return all replica moves that a newly started operation will make. For a balance, use ``plan_balance``."""
+    """Return all replica moves that a newly started cluster operation, such as a node drain, will make. This does not
+    cover a rebalance, whose moves come from ``plan_balance``.
+    """
     in_flight = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
     return in_flight + list(moves_to_begin(image, operation))
 
@@ -55,7 +57,7 @@ def outlook(
     preferences: Mapping[GroupId, Assignment] | None = None,
     at_once: int = MOVES_AT_ONCE,
 ) -> Outlook:
-    """Estimate the effect and duration of `moves`.
+    """Estimate how long the replica `moves` will take, and what each node will hold before and after them.
 
     `bytes_per_s` is how fast one replica is copied, and `at_once` is how many are copied in parallel. `preferences` is
     as in ``BalancePlan``.

@@ -9,7 +9,7 @@ to service as one unit. An operation on an additional process covers only that p
 
 **Disks are declared lost** when partitions that lost their majority are recovered without them:
 
-    node 2, disk a  ──>  removed: disk a          the disk is no member any more, and cannot come back
+    node 2, disk a  ──>  removed: disk a          the disk is no longer a member, and cannot rejoin
                          node 2: *vacant*         the node keeps its id, addresses and rack, and waits for a new disk
     partition on a  ──>  partition on node 2, vacant
 
@@ -142,7 +142,8 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
 
 
 def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
-    """Remove a drained node from the cluster, with one operation for each of its processes.
+    """Start removing a drained node from the cluster. If its host runs additional node processes, one removal operation
+    is started for each of them too.
 
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
@@ -167,7 +168,8 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 def repair_host(
     image: MetadataImage, node: NodeId, answered: Mapping[NodeId, ReplicaId], in_sync: InSync, wall_ms: int
 ) -> list[Event]:
-    """Start one repair for each process of `node` that has lost its disk. Raises the errors of ``repair_node``.
+    """Start a disk repair for each node process on the host `node` whose disk was replaced. Raises UnknownNode,
+    PreconditionFailed or NotEnoughReplicas.
 
     `answered` has the disk that each process now reports.
     """
@@ -187,7 +189,8 @@ def repair_host(
 def repair_node(
     image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int
 ) -> list[OperationStarted]:
-    """Start repairing a node whose disk was replaced, by moving its lost replicas to the new disk (`answered`).
+    """Start repairing a node whose disk was replaced, by rebuilding its lost replicas on the new disk. `answered` is
+    the node id and disk id that the node now reports.
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
@@ -292,7 +295,7 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
 
 
 def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
-    """Begin moves until ``MOVES_AT_ONCE`` moves of the operation are in progress."""
+    """Return the events that start a cluster operation's next replica moves, up to ``MOVES_AT_ONCE`` in progress."""
     room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
     return list(islice(moves_to_begin(image, operation), max(0, room)))
 
@@ -424,7 +427,7 @@ def _started(
 
 
 def _numbered(operations: Iterable[OperationStarted]) -> list[Event]:
-    """Give consecutive ids to operations that were all derived from the same image."""
+    """Give consecutive ids to cluster operations that start together, which would otherwise all have the same id."""
     return [replace(started, operation=started.operation + position) for position, started in enumerate(operations)]
 
 
@@ -459,7 +462,7 @@ def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecor
 def _held(
     image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
 ) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions with a replica that satisfies `which`, sorted by group.
+    """Return the partitions that have a replica for which the predicate `which` is true, sorted by Raft group id.
 
     With `is_coming_too`, replicas that a move is adding count as well.
     """
@@ -478,12 +481,12 @@ def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: Replica
 
 
 def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
-    """Return whether a replica is on `node` or on one of its additional processes."""
+    """Return whether a replica is on `node`, or on a node that runs as an additional process on that node's host."""
     return node in (replica.node, host_of(image, replica.node))
 
 
 def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions with a replica on an earlier disk of the node that now has `disk`."""
+    """Return the partitions that lost a replica when a node's disk was replaced by the new `disk`."""
     return _held(image, lambda replica: replica.node == disk.node and replica != disk)
 
 
@@ -550,7 +553,7 @@ def _nodes(partition: PartitionRecord) -> str:
 
 
 def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
-    """Return whether a disk was declared lost while its node stayed in the cluster to get a new one.
+    """Return whether a replica's disk was declared permanently lost, while its node is still a cluster member.
 
     This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
     """
@@ -560,7 +563,7 @@ def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
 def give_up(
     image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
 ) -> list[Event]:
-    """Remove lost `disks` from the cluster.
+    """Return the events that remove permanently lost `disks` from the cluster during disaster recovery.
 
     `left` has the groups that lost their majority, each with its surviving replicas. Returns no events if the metadata
     already has all these changes.

@@ -61,7 +61,8 @@ Assignment = tuple[ReplicaId, ...]
 def eligible(
     nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
 ) -> list[Candidate]:
-    """Return the nodes that may get a new partition's replicas: all live nodes, plus down hosts if too few are up.
+    """Return the nodes that may get a new partition's replicas. These are the live nodes and, if they are too few for
+    the replication factor, nodes that are down.
 
     A partition works with a majority of its replicas, so a node that is down does not stop the creation of a topic.
     The node creates its replicas when it returns, and catches up like any follower that was down.
@@ -91,7 +92,8 @@ def eligible(
 def place(
     nodes: Sequence[Candidate], partitions: int, replication_factor: int, already: Mapping[NodeId, Load]
 ) -> list[Assignment]:
-    """Choose nodes for the replicas of `partitions` new partitions. Nodes that are not in `already` hold no replicas.
+    """Choose nodes for the replicas of `partitions` new partitions. `already` has the current load of each node, and a
+    node that it does not list counts as empty.
 
     Raises NotEnoughReplicas if fewer than `replication_factor` hosts have a live (not fenced) node.
     """
@@ -181,8 +183,9 @@ def substitute(
 
 
 class _Spread:
-    """Chooses the nodes of a partition one after the other. It takes the racks that hold the fewest replicas of the
-    partition, of these the least loaded rack, and in that rack the least loaded node on a host without a replica.
+    """Chooses nodes for a partition's replicas one at a time, spreading them over racks and hosts. It considers the
+    racks with the fewest replicas of the partition, picks the least loaded of them, and in that rack picks the least
+    loaded node whose host has no replica yet.
 
     Racks must be balanced before nodes: choosing the least loaded *nodes* first can leave all empty nodes in one rack,
     and a partition should not have several replicas in one rack. Ties are broken by name and id, so the order of
@@ -240,8 +243,8 @@ def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, Load]
 
 
 def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: dict[ReplicaId, int]) -> bool:
-    """Move one leadership from a node to another node that leads at least two partitions fewer, through a chain of
-    partitions. Returns False if there is no such pair of nodes.
+    """Make one step towards an even spread of preferred leaders: one node leads one partition fewer, and a node that
+    led at least two fewer leads one more. Return False if no such step is possible.
 
     Leadership cannot always move directly, as there may be no partition with replicas on both nodes. So this function
     searches for an augmenting path. Each path found lowers the sum of the squares of the leader counts, so repeated
@@ -269,7 +272,8 @@ def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: 
 
 
 def _hand_over(source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]) -> None:
-    """Shift preferred leaderships along the chain of partitions that the search found from `source` to `target`.
+    """Move one preferred leadership from `source` to `target` indirectly, by changing the leader of each partition on
+    the path of intermediate nodes in `came_by`.
 
     Each node on the chain becomes the leader of the partition through which the search reached it.
     """
@@ -398,6 +402,8 @@ def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozens
 
 
 def _stays(image: MetadataImage, voter: ReplicaId) -> bool:
-    """Return whether a node remains a controller voter. An initial voter that has not registered yet does."""
+    """Return whether a voter of the controller's Raft group should remain one, because it is not drained, removed or
+    replaced by a new disk. An initial voter that has not registered yet remains one too.
+    """
     known = image.nodes.get(voter.node)
     return voter not in image.removed and (known is None or (known.id == voter and not known.leaving))

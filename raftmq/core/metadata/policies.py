@@ -43,7 +43,7 @@ APPLY_TO = {
 
 @frozen
 class PolicyDeleted:
-    """A policy was deleted. The fields identify a policy."""
+    """A policy was deleted. It is identified by its virtual host, its name and whether it is an operator policy."""
 
     vhost: str
     name: str
@@ -94,7 +94,9 @@ def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
 
 
 def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
-    """Apply a policy event. Queues and exchanges change only through later events: see ``policy_effects``."""
+    """Apply an event that sets or deletes a policy, and return the new metadata. The matching queues and exchanges are
+    updated by separate, later events (``policy_effects``).
+    """
     prefix, known = VirtualHost(event.vhost).prefix, image.policies.get(event.key)
     ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known)
     if isinstance(event, PolicySet):
@@ -111,7 +113,7 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
 
 @lru_cache(POLICIES_MAX)
 def compiled(pattern: str) -> SearchPattern:
-    """Return the automaton of a policy's pattern. Raises ValueError."""
+    """Compile the regular expression by which a policy selects names. Raises ValueError if it is invalid."""
     return SearchPattern(pattern)
 
 
@@ -170,7 +172,8 @@ def delete_policy(image: MetadataImage, policy: PolicyDeleted) -> list[PolicyDel
 
 
 def matching(image: MetadataImage, prefix: str, name: str, kind: str) -> AppliedPolicy | None:
-    """Return the policies that apply to a queue or an exchange in the virtual host with this `prefix`, if any do.
+    """Return the highest-priority policy and operator policy that match a queue or an exchange, or None if there is
+    neither. `prefix` identifies the virtual host.
 
     `name` is the name that clients use, and `kind` is EXCHANGE or the type of the queue.
     """

@@ -120,7 +120,9 @@ def decode(text: str) -> Definition:
 
 
 def is_applicable(definition: Definition, kind: str) -> bool:
-    """Return False if the queue type does not know one of the keys. RabbitMQ then skips the whole policy."""
+    """Return whether the queue type `kind` supports every key of a policy definition. As in RabbitMQ, a policy with an
+    unsupported key is skipped entirely.
+    """
     return _UNKNOWN_TO[kind].isdisjoint(definition)
 
 
@@ -138,7 +140,9 @@ def _merged(own: Definition, given: Definition, given_wins: Callable[[str], bool
 
 
 def with_operator_policy(definition: Definition, operator: Definition) -> Definition:
-    """Merge the definitions of a policy and an operator policy, which wins except where its limit is higher."""
+    """Merge the definitions of a policy and an operator policy. If both set a limit, the lower one applies. For other
+    keys that both set, the operator policy wins.
+    """
     merged = _merged(definition, operator, lambda _: True)
     if merged.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not merged[DEAD_LETTER_KEY]:
         del merged[DEAD_LETTER_EXCHANGE]  # see ``normalized``
@@ -165,8 +169,8 @@ def effective_settings(
 ) -> QueueSettings:
     """Return the settings that are in force for a queue group of `topic`.
 
-    `arguments` are those of the AMQP queue that the group stands for, or None for any other group. They tell a value
-    that the application has chosen from a default, which a policy replaces.
+    `arguments` are those of the AMQP queue that the group stands for, or None for any other group. They distinguish a
+    value that the application has chosen from a default, which a policy replaces.
     """
     settings = _with_length_limits(own, definition, arguments)
     if (ttl_ms := definition.get("message-ttl")) is not None:

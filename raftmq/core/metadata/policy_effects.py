@@ -29,7 +29,8 @@ from raftmq.core.metadata.shared_queues import AMQP, PROTOCOL_GROUPS, keeps_topi
 def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
     """Return the name that clients use for a topic or an exchange, and its arguments if an AMQP client declared it.
 
-    Users can write any label. A name that does not map to `key` is ignored, so that nobody can choose another policy.
+    Users can write any label. A name that does not map to `key` is ignored, so that a client cannot choose another
+    policy.
     """
     try:
         declared = json.loads(label)
@@ -95,8 +96,9 @@ def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterabl
 
 
 def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:
-    """Return the events that apply policies to the queues and exchanges that the events `decided` changed. They belong
-    in the same log entry. `before` and `after` are the metadata before and after `decided`.
+    """Return the events that apply the matching policies to the queues and exchanges that a metadata change creates or
+    alters. `decided` has the events of that change, and `before` and `after` are the metadata around it. The result
+    belongs in the same log entry as `decided`.
     """
     if not after.policies:
         return []

@@ -70,7 +70,9 @@ class QueueGroupRecord(QueueGroupSet):
 
     @property
     def own_settings(self) -> QueueSettings:
-        """The settings without the effect of policies. Every change of the settings must start from these."""
+        """The group's settings as the user configured them, before policies override any. Edits must start
+        from these.
+        """
         return self.overridden or self.settings
 
 

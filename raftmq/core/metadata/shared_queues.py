@@ -54,7 +54,7 @@ def _text(label: dict[str, Any]) -> str:
 
 
 def was_deleted(topic: TopicRecord, protocol: str) -> bool:
-    """Return whether the clients of `protocol` have deleted their queue, leaving a tombstone on the topic."""
+    """Return whether the AMQP or SQS queue on `topic` was deleted while the topic was kept for other clients."""
     return _label(topic, protocol).get(_WAS_DELETED) is True
 
 
@@ -115,8 +115,8 @@ def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord
 def apply_shared_limits(
     groups: Sequence[QueueGroupRecord], is_idle_behind: Callable[[QueueGroupRecord, QueueGroupRecord], bool]
 ) -> Sequence[QueueGroupRecord]:
-    """For a queue that AMQP and SQS share, check the backlog limit of the protocol without consumers against the
-    backlog of the protocol that does consume the queue.
+    """Adjust the backlog limits of a queue that AMQP and SQS clients share. If only one protocol has consumers, the
+    other protocol's limit is checked against the consumed backlog instead of its own, which only grows.
 
     Otherwise a queue whose consumers have moved to another protocol would reject its publishers forever.
     `is_idle_behind` returns whether the first group has no message in flight, and a longer backlog than the second.
@@ -149,7 +149,7 @@ def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Ev
 
 
 def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool:
-    """Return whether the topic must outlive a deletion by the clients of `protocol`."""
+    """Return whether the topic must be kept for other consumers when a client of `protocol` deletes its queue."""
     groups = image.queue_groups_of(topic.topic_id)
     if protocol not in PROTOCOL_GROUPS:
         return protocol == KAFKA and any(group.name in PROTOCOL_GROUPS for group in groups)
@@ -158,7 +158,9 @@ def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool
 
 
 def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
-    """Delete the queue group of one protocol, and leave a tombstone on the topic in place of its queue settings."""
+    """Return the events that delete the AMQP or SQS queue on a topic but keep the topic. They remove that protocol's
+    queue group, and replace its queue settings with a tombstone.
+    """
     if protocol == KAFKA:
         raise PreconditionFailed(
             f"topic {topic.name} is a queue of AMQP or SQS clients: delete that queue, or use 'raftmq topic delete'",
@@ -213,7 +215,8 @@ def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int,
 
 
 def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
-    """Suspend the delivery limit of SQS queues whose dead-letter queue is deleted, saving it in their labels.
+    """Turn off ``maxReceiveCount`` in the SQS queues whose dead-letter queue, `name`, is being deleted. The value is
+    saved in each queue's SQS settings so that it can be restored.
 
     As in SQS, their messages then stay in their queue and are delivered again.
     """
@@ -225,7 +228,8 @@ def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
 
 
 def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name: str) -> list[Event]:
-    """Return the events `decided`, plus events that restore redrive policies when their dead-letter queue returns.
+    """Return the events `decided`, plus events that turn ``maxReceiveCount`` back on in the SQS queues whose deleted
+    dead-letter queue is being created again.
 
     This applies if `decided` creates the SQS queue `name`, which those policies target.
     """

@@ -105,7 +105,8 @@ def header(image: MetadataImage, applied: storage_pb2.AppliedRow) -> tuple[bytes
 
 
 def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | None]:
-    """Return the writes that turn the rows of `before` into the rows of `after`, except for the header.
+    """Return the row writes and deletions that update the stored metadata snapshot from `before` to `after`. The header
+    row is not included.
 
     `after` must descend from `before`. Every image descends from the empty image.
     """
@@ -251,7 +252,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
 
 
 def _only(message: type[Message], rows: _Rows) -> Any:
-    """Parse a table that has at most one row. A missing row stands for the defaults."""
+    """Parse the single row of a snapshot table as `message`, or return an empty message if there is no row."""
     ((_, value),) = rows or [(b"", b"")]
     return parse_strictly(message, value)
 

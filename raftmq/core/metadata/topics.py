@@ -252,8 +252,9 @@ def _add_partitions(
     unreachable: Collection[NodeId],
     assignments: Sequence[Sequence[int]],
 ) -> list[Event]:
-    """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
-    topic; the partitions that are there stay on their nodes."""
+    """Return the events that increase a topic's partition count to `wanted`. The new partitions are placed like those
+    of a new topic, and existing partitions do not move.
+    """
     present = len(topic.partitions)
     if wanted < present:
         raise InvalidArgument(
@@ -319,7 +320,7 @@ def _check_cleanup(settings: TopicSettings) -> None:
 
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:
-    """Delete a topic and its records. Raises the errors of ``topic_of_users``."""
+    """Delete a topic and its records. Raises UnknownTopic, or InvalidArgument if the name is reserved."""
     return [TopicDeleted(topic_of_users(image, name).topic_id)]
 
 

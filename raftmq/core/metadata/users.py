@@ -72,7 +72,8 @@ class ClusterSecretSet:
 
 @frozen
 class SealsRequired:
-    """Records appended from this time on need a valid HMAC seal for their sender and origin headers to be trusted.
+    """From this time on, the headers that name a new record's sender or a dead letter's origin are trusted only if a
+    node has signed them with an HMAC (a seal).
 
     This event occurs once. See ``records.header_seals``.
     """
@@ -82,7 +83,7 @@ class SealsRequired:
 
 @frozen
 class SessionEnded:
-    """A user has logged out. A session of a user is identified by its expiry, in seconds since 1970."""
+    """A user has logged out. The session is identified by the user's name and its expiry time in Unix seconds."""
 
     name: str
     expires_s: int
@@ -147,7 +148,7 @@ class Users:
         return next((one for one in found.verifiers if one.mechanism == mechanism), None) if found is not None else None
 
     def has_ended(self, name: str, expires_s: int) -> bool:
-        """Whether the user has logged out of the session with this expiry."""
+        """Return whether the user has logged out of the login session that is identified by this expiry time."""
         ended = self.ended.get(name, ())
         return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
 
@@ -193,7 +194,8 @@ def replay_user(users: Users, event: UserEvent) -> Users:
 def set_user(
     image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes, *, is_known: bool = False
 ) -> Sequence[UserEvent]:
-    """Add a user or, with `is_known`, change a password. The random `secret` is used if the cluster has none yet.
+    """Add a user or, if `is_known` is set, change an existing user's password. The random `secret` becomes the cluster
+    secret if the cluster does not have one yet.
 
     Raises InvalidArgument, which names the field of ``raftmq.v1.SetUserRequest``, AlreadyExists, NotFound, and
     PreconditionFailed if there are `USERS_MAX` users.

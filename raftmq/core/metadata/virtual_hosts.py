@@ -54,7 +54,7 @@ def find(image: MetadataImage, name: str) -> VirtualHost | None:
 
 
 def of(image: MetadataImage, broker_name: str) -> VirtualHost:
-    """Return the virtual host that a topic or an exchange belongs to, with its original name."""
+    """Return the virtual host that a topic or an exchange belongs to, by looking up the prefix of its name."""
     record = image.virtual_hosts.get(prefix_of(broker_name))
     return VirtualHost.containing(broker_name) if record is None else VirtualHost(record.name)
 
@@ -90,7 +90,7 @@ def create(image: MetadataImage, name: str) -> list[VirtualHostCreated]:
 
 
 def require_existing(image: MetadataImage, broker_name: str) -> None:
-    """Raise InvalidArgument if the name of a new topic or exchange has the prefix of no virtual host."""
+    """Raise InvalidArgument if a new topic or exchange has the name prefix of a virtual host that does not exist."""
     prefix = prefix_of(broker_name)
     if prefix and prefix not in image.virtual_hosts:
         raise InvalidArgument(

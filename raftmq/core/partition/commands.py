@@ -64,7 +64,9 @@ NEWEST_VERSION = DUE_VERSION
 
 @frozen
 class TickCommand:
-    """Advances time to the entry's timestamps without appending records. It is proposed only when something is due."""
+    """A command without content that advances the partition's clock to the timestamps of its log entry. The leader
+    proposes it only when a timer, such as a lease expiry, is due.
+    """
 
 
 @frozen
@@ -89,7 +91,9 @@ class WindowCommand:
 
 @frozen
 class CompactionPoint:
-    """Records that compaction up to `before` was proposed at `wall_ms`, by the log's clock."""
+    """A checkpoint that says when (`wall_ms`) log compaction up to the offset `before` was proposed. It determines when
+    the tombstones before that offset may be removed.
+    """
 
     before: Offset
     wall_ms: int
@@ -232,7 +236,7 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
 
 
 def checked_compact_command(target: CompactCommand) -> CompactCommand:
-    """Return `target`, or raise ValueError if its fields contradict each other."""
+    """Validate a log compaction command and return it. Raises ValueError if its offsets contradict each other."""
     offsets = [point.before for point in target.points]
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
         raise ValueError(f"an invalid compaction target: {target}")

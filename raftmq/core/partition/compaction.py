@@ -1,4 +1,5 @@
-"""The log compaction target of a partition. All replicas share the target, and each reaches it at its own pace.
+"""Tracks the offset up to which a partition's log should be compacted, called the target. All replicas share the
+target, and each compacts up to it at its own pace.
 
 Next to its log, each replica of a compacted partition keeps a *compacted segment* with the surviving records of entries
 that have left the log. A ``CompactCommand`` only sets the target. The log cleaner then moves entries from the log into
@@ -66,7 +67,9 @@ def accepted(
 def following(
     present: CompactCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
 ) -> CompactCommand:
-    """Return the next compaction target to propose after `present`. `wall_ms` is the timestamp of its log entry."""
+    """Build the next command that advances log compaction, up to the offset `before`. `present` is the current one, and
+    `wall_ms` is the timestamp of the new log entry.
+    """
     points = [] if present is None else [point for point in present.points if point.before > deletions_before]
     if before > (present.before if present is not None else 0):
         points.append(CompactionPoint(before, wall_ms))

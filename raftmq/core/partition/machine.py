@@ -75,7 +75,7 @@ StateRow = tuple[StateKind, bytes, bytes | None]
 
 @frozen
 class _Batch:
-    """The fields of a logged batch that the producer and message id tables need (``producers.SentBatch``)."""
+    """The header fields of a batch in the log that are needed to deduplicate by producer sequence or message id."""
 
     producer_id: ProducerId
     producer_epoch: int
@@ -169,7 +169,8 @@ class PartitionMachine(StateMachine):
         self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
 
     def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
-        """Apply a committed entry, whose payload is not needed, and return one result for each queue op in it.
+        """Apply a committed log entry, and return one result for each queue operation in it. Only the entry's header is
+        read, so its records need not be loaded.
 
         If this raises PoisonEntry, nothing has changed.
         """
@@ -305,7 +306,9 @@ class PartitionMachine(StateMachine):
         return ()
 
     def _apply_mirrored(self, entry: LogEntry) -> None:
-        """Apply a batch of a mirror, after verifying that the partition accepts one (``partition.mirror``)."""
+        """Apply a batch that was copied from another cluster, after verifying that the partition accepts such
+        batches.
+        """
         try:
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:

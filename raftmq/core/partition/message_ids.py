@@ -91,7 +91,9 @@ class NamedBatch:
 
     @classmethod
     def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
-        """Return one deduplication entry for each record id of a batch, numbered from `number` on."""
+        """Create a deduplication entry for each per-record id of a batch, with sequence numbers starting at
+        `number`.
+        """
         first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
@@ -157,7 +159,8 @@ class MessageIdTable:
         return self._batches.get(message_id)
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Return the earlier batch with the same message id, or None if there is none in the window at `log_tick`.
+        """Return the earlier batch that `batch` duplicates by message id, or None if the deduplication window has none
+        at the time `log_tick`.
 
         Raises InvalidArgument if the two batches differ.
         """
@@ -208,7 +211,8 @@ class MessageIdTable:
 
 
 class MessageIdOverlay:
-    """The message ids and deduplication windows that a leader has proposed in its term, on top of the applied `table`.
+    """The leader's view of the message ids to deduplicate: the applied `table`, plus the ids and window changes that
+    the leader has proposed in its term but not applied yet.
 
     Decisions come out as if everything had been applied. The caller's contract is that of
     ``producers.ProducerOverlay``.
@@ -235,7 +239,8 @@ class MessageIdOverlay:
         return self._table.window if self._window is None else self._window
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Return the earlier batch with the same message id, applied or only proposed. See ``MessageIdTable.find``.
+        """Return the applied or proposed batch that `batch` duplicates by message id, or None if there is none. Raises
+        InvalidArgument if the two batches have different content.
 
         `log_tick` is that of the entry that will carry the batch.
         """
@@ -243,17 +248,19 @@ class MessageIdOverlay:
         return None if known is None else same_batch(known, batch)
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """Return the first applied or proposed batch with this id, if it is in the window at `log_tick`."""
+        """Return the first applied or proposed batch with this message id, or None if the deduplication window has none
+        at the time `log_tick`.
+        """
         known = self._batches.get(message_id) or self._table.get(message_id)
         is_known = known is not None and self._counts(known, log_tick) and not self._table.is_purged(known)
         return known if is_known else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
-        """Record that the new `batch` was proposed at `placement`."""
+        """Remember the message id of a newly proposed batch and its log position, so that a retry is recognized."""
         self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
-        """Record that records with these new ids were proposed at `placement`."""
+        """Remember the per-record ids of a newly proposed batch and its log position, so that a retry is recognized."""
         self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
 
     def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
@@ -306,8 +313,8 @@ class Overlay:
         return self._message_ids.window
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """Decide whether `batch` is new or a duplicate at `log_tick`. Raises the same errors as
-        ``producers.decide``.
+        """Decide whether `batch` is new or a duplicate, by its message id or producer sequence. Raises FencedProducer,
+        OutOfOrderSequence, UnknownProducer, InvalidArgument or NotReady if it must be rejected.
         """
         if batch.message_id:
             original = self._message_ids.find(batch, log_tick)
@@ -337,11 +344,13 @@ class Overlay:
         self._message_ids.note_records(ids, placement)
 
     def producer(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """Return the producer's state, including proposed entries. See ``ProducerOverlay.get``."""
+        """Return a producer's state as it will be once all proposed entries are applied, or None if it is unknown."""
         return self._producers.get(producer_id, log_tick)
 
     def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
-        """Record that entry `index` opens the producer's transaction. See ``ProducerOverlay.note_joined``."""
+        """Record that the proposed entry `index` opens a producer's transaction by acknowledging queue
+        messages in it.
+        """
         self._producers.note_joined(producer_id, epoch, index, log_tick)
 
     def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:

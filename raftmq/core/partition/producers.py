@@ -68,7 +68,9 @@ class SentBatch(Protocol):
     def sequencing(self) -> Sequencing: ...
     @property
     def transaction(self) -> ProducerId:
-        """The id of the producer whose transaction includes the batch, or 0. That producer need not use sequences."""
+        """The id of the producer whose transaction includes the batch, or 0 if the batch is not transactional. It can
+        be set even if the batch has no sequence numbers.
+        """
 
 
 @frozen
@@ -172,18 +174,18 @@ class ProducerState:
 
     @property
     def next_sequence(self) -> int:
-        """The next sequence that is expected in this epoch."""
+        """The sequence number at which the producer's next batch must start in its current epoch."""
         return self.batches[-1].next_sequence if self.batches else 0
 
 
 @frozen
 class Append:
-    """The batch is new and in order."""
+    """The deduplication decision that a batch is new and has the expected sequence number, so it is appended."""
 
 
 @frozen
 class Duplicate:
-    """The batch is already in the log.
+    """The deduplication decision that a batch is a retry of one that is already in the log.
 
     Either it is ``original``, or it is older than the window (``is_forgotten``) and precedes ``original``, the oldest
     batch in the window. In both cases, a replica that has the entry of ``original`` has the batch.
@@ -198,7 +200,8 @@ APPEND = Append()
 
 
 def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
-    """Decide whether to append `batch`. `state` is None if its producer is unknown or has expired.
+    """Decide from its producer epoch and sequence numbers whether `batch` is new or a duplicate. `state` is None if its
+    producer is unknown or has expired.
 
     Raises FencedProducer, OutOfOrderSequence, UnknownProducer, or InvalidArgument with the field. Raises NotReady while
     the marker of the producer's previous transaction has yet to arrive.
@@ -237,7 +240,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
 
 
 def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
-    """Raise if the producer's epoch or open transaction rules out `batch`, regardless of its sequence."""
+    """Reject a batch whose producer epoch is stale, or that does not belong to the producer's open transaction."""
     if batch.producer_epoch < state.epoch:
         raise FencedProducer(
             f"producer {producer_id} has moved on to epoch {state.epoch}, but this batch has the older epoch "
@@ -373,7 +376,8 @@ class ProducerTable:
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
         """Decide whether `batch` is new or a duplicate, from its producer's epoch and sequence numbers. `log_tick` is
-        the log time of the entry that will carry the batch. Raises the errors of the module-level ``decide``.
+        the log time of the entry that will carry the batch. Raises FencedProducer, OutOfOrderSequence, UnknownProducer,
+        InvalidArgument or NotReady if it must be rejected.
         """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
@@ -420,14 +424,15 @@ class ProducerOverlay:
         return len(self._noted)
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """Decide whether to append `batch` (see ``producers.decide``).
+        """Decide from its producer's sequence numbers whether `batch` is new or a duplicate, taking into account the
+        batches that are proposed but not yet applied.
 
         `log_tick` is that of the entry that will carry it.
         """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
-        """Record that `batch` was accepted, and proposed at `placement`."""
+        """Advance the producer's sequence for a batch that the leader has proposed at the log position `placement`."""
         producer_id = batch.producer_id or batch.transaction
         if producer_id:
             state = advance(self.get(producer_id, placement.log_tick), batch, placement)
@@ -446,7 +451,9 @@ class ProducerOverlay:
         self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
-        """Record a producer's new state. `shared` allows several producers to be recorded for the same entry."""
+        """Record a producer's state after the proposed entry `index`. Set `shared` if that entry can also change the
+        state of other producers.
+        """
         assert not self._noted or self._noted[-1][0] < index + shared, "entries are noted in log order"
         self._states[producer_id] = index, state
         self._noted.append((index, producer_id))

@@ -121,7 +121,9 @@ class Transactions:
 
     @property
     def oldest(self) -> tuple[ProducerId, Offset] | None:
-        """The producer and first offset of the open transaction that holds readers back."""
+        """The producer id and first offset of the oldest open transaction, which sets the last stable offset,
+        or None.
+        """
         return next(iter(self._open.items()), None)
 
     def wrote(self, producer_id: ProducerId, base_offset: Offset) -> None:
@@ -131,7 +133,9 @@ class Transactions:
             self.began = base_offset
 
     def skip_from(self, offset: Offset) -> None:
-        """Record that a control batch other than a marker was applied at `offset`, which readers must skip too."""
+        """Record that the log has a control batch that is not a transaction marker at `offset`, so that reads from
+        there on are filtered even if the partition has never had a transaction.
+        """
         if self.began is None:
             self.began = offset
 
@@ -154,8 +158,8 @@ class Transactions:
 
     @property
     def aborted(self) -> Sequence[Aborted]:
-        """The aborted transactions in order of marker offset. The result may grow later, but `forget` never shrinks
-        it.
+        """The aborted transactions, in order of their abort markers. The list may grow later, but a caller can keep
+        using it, because `forget` does not remove items from it.
         """
         return self._aborted
 

@@ -81,14 +81,14 @@ later in seconds.
 
 PRIORITY_MAX = 255
 BASIC_PRIORITY_MAX = 9
-"""The highest priority before cluster version 13, and the highest that a topic's depth limit tells apart."""
+"""The highest priority before cluster version 13, and the highest that a topic's backlog limit distinguishes."""
 FEW = 4
 """With fewer records than this, checking them one by one is faster than checking them by column."""
 _HEADERS_OF = attrgetter("headers")
 
 
 class Sequencing(Enum):
-    """The rules for the sequence numbers of a batch. See ``partition.producers``."""
+    """How the producer sequence numbers of a batch are checked: where they may start, and whether they wrap around."""
 
     STRICT = auto()
     """Sequences begin at 0, and never wrap around."""
@@ -185,7 +185,7 @@ def seal_batch(
 
 
 def decode_records(header: types_pb2.BatchHeader, payload: bytes) -> list[types_pb2.Record]:
-    """Decode the records of a batch, in order. Raises the same errors as ``open_records``."""
+    """Decode all records of a batch, in order. Raises CorruptBatch, or Unimplemented for an unsupported codec."""
     return list(open_records(header, payload))
 
 
@@ -201,7 +201,9 @@ def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[type
 
 
 def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[types_pb2.RecordSet, bytes]:
-    """Return a batch's parsed records and the bytes they were parsed from. Raises the errors of ``open_records``."""
+    """Decompress and parse a batch, and return its ``RecordSet`` message with the uncompressed bytes. Raises
+    CorruptBatch, or Unimplemented for an unsupported codec.
+    """
     if header.codec == types_pb2.CODEC_KAFKA:
         found = kafka.record_set(payload, header.count, keeps_nulls=header.keeps_nulls)
         return found, found.SerializeToString()
@@ -324,7 +326,7 @@ def transaction_end(
 
 
 def gap_batch(size: int) -> types_pb2.RecordBatch:
-    """Build a placeholder batch for `size` offsets that have no records for a reader.
+    """Build a placeholder batch that tells a consumer to skip `size` offsets, which have no records for it to read.
 
     Consumers skip it like a transaction marker, which lets them tell omitted records from lost ones.
     """
@@ -348,7 +350,7 @@ def check_records(records: Sequence[types_pb2.Record], field: str = "records") -
 
 
 def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, int]:
-    """Validate `records` as ``check_records`` does, and return their serialised form and highest priority."""
+    """Return `records` serialised, and their highest priority. Raises InvalidArgument if a record exceeds a limit."""
     listed, priority = records[:], 0
     raw = types_pb2.RecordSet(records=listed).SerializeToString()
     if len(listed) < FEW or not _are_ordinary(listed, raw):
@@ -520,7 +522,9 @@ def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
 
 
 def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
-    """Parse the header of a stored batch for consumers, without the queue settlements or record ids stored after it."""
+    """Parse a stored batch header into the message `into` for a consumer. Internal data that is stored after the
+    header, such as queue acknowledgements and deduplication ids, is dropped.
+    """
     into.MergeFromString(stored)
     if _APPENDIX_TAG in stored:
         into.DiscardUnknownFields()
@@ -560,7 +564,9 @@ def slot_of(key: bytes) -> int:
 
 
 def partition_of(slot: int, partitions: int) -> PartitionId:
-    """Return the partition p that owns `slot`, where ``p * 16384 // n <= slot < (p + 1) * 16384 // n``."""
+    """Return the partition that owns a hash slot. The 16,384 slots are split into one contiguous range per partition:
+    with n partitions, p owns ``p * 16384 // n <= slot < (p + 1) * 16384 // n``.
+    """
     assert 0 <= slot < HASH_SLOTS
     assert 1 <= partitions <= HASH_SLOTS
     # p * S // n <= slot  <=>  p * S < (slot + 1) * n, and the largest such p is wanted.

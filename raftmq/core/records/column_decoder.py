@@ -44,7 +44,7 @@ class Columns(NamedTuple):
 
 
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
-    """Decode the records of a batch into columns. Raises the same errors as ``open_records``."""
+    """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
     record_set, raw = open_record_set(header, payload)
     joined, records = _joined(record_set, raw), record_set.records
 
@@ -66,7 +66,9 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
 
 
 def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]) -> list[tuple[Header, ...]]:
-    """Return the headers of each record. Only their count is read per record, unless a name or a value is empty."""
+    """Return the headers of each record, by slicing the batch-wide lists of header names and values. If a name or a
+    value is empty, those lists are incomplete, and the headers are read from each record instead.
+    """
     counts = list(map(len, map(attrgetter("headers"), records[:])))
     if not len(joined.name) == len(joined.value) == sum(counts):
         return [tuple([(header.name, header.value) for header in record.headers[:]]) for record in records]
@@ -75,7 +77,9 @@ def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Reco
 
 
 def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | None:
-    """Return the position of the first record without a key, if any. Raises the errors of ``open_records``."""
+    """Return the position of the first record without a key in a batch, or None if all have one. Raises CorruptBatch,
+    or Unimplemented for an unsupported codec.
+    """
     if header.codec == types_pb2.CODEC_KAFKA:
         return kafka.first_without_key(payload, header.count)
     record_set, raw = open_record_set(header, payload)
@@ -85,7 +89,9 @@ def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | No
 
 
 def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field: str) -> None:
-    """Raise KeyRequired for the first record without a key. Also raises the errors of ``open_records``."""
+    """Raise KeyRequired if a record has no key, which a compacted topic requires. Raises CorruptBatch or Unimplemented
+    if the batch cannot be decoded.
+    """
     if isinstance(batch, types_pb2.RecordBatch):
         found = first_without_key(batch.header, batch.records)
     else:
@@ -99,7 +105,7 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
 
 
 def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes | None]:
-    """Return the keys of all records, given the result of ``open_record_set``."""
+    """Return the key of each record in `record_set`, or None where it has none. `raw` is the serialised record set."""
     keys, records = _joined(record_set, raw).key, record_set.records
     if len(keys) == len(records):
         return keys
@@ -107,12 +113,12 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
 
 
 def decode_offset_deltas(record_set: types_pb2.RecordSet, raw: bytes) -> list[int]:
-    """Return the offset deltas of the records that have one, given the result of ``open_record_set``."""
+    """Return the explicit offset deltas in `record_set`, skipping records without one. `raw` is its serialised form."""
     return _joined(record_set, raw).offset_delta[:]
 
 
 def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
-    """Parse the columns from `raw`, the bytes that `record_set` was parsed from."""
+    """Reparse a serialised record set (`raw`) so that each field becomes one list with the values of all records."""
     if record_set.ByteSize() != len(raw):
         # A field may occur several times in a record, and the last one counts. Protobuf encoders never write that, but
         # in the joined columns each extra occurrence would be mistaken for another record's.

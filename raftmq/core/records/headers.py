@@ -65,7 +65,8 @@ def last_by_name(headers: Iterable[Header]) -> tuple[dict[str, bytes], list[Head
 
 
 def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
-    """Describe headers as an ASCII JSON array of at most `max_bytes` (256 or more), for the `OTHER_HEADERS` header.
+    """Pack record headers into one ASCII JSON array of at most `max_bytes` (256 or more). It becomes the value of the
+    single header `OTHER_HEADERS`, which stands in for headers that cannot be passed on individually.
 
     Each header becomes an object with its ``name`` and either ``value`` or ``base64``. If the value does not fit,
     ``bytes`` gives its size. If the name does not fit either, a last object counts such headers as ``more``.

@@ -84,7 +84,7 @@ def read_batch(batch: bytes) -> types_pb2.RecordBatch:
 
 
 def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
-    """Build the batch header from the fixed fields of `payload`. Raises the same errors as ``read_batch``."""
+    """Build raftmq's batch header from the header fields of a Kafka batch. Raises CorruptBatch or InvalidArgument."""
     attributes, last_delta, first_ms, last_ms, producer, epoch, sequence, count = _FIXED.unpack_from(payload)
     if attributes & _CONTROL:
         raise InvalidArgument("a producer must not send control batches, which only the transaction coordinator writes")
@@ -141,7 +141,7 @@ _MARKER_VALUE = struct.Struct(">hi")
 
 
 def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int, *, commit: bool) -> bytes:
-    """Build the stored part of a control batch, which ends a transaction."""
+    """Build the payload of a Kafka control batch, the marker that commits or aborts a transaction."""
     fixed = _FIXED.pack(_TRANSACTIONAL | _CONTROL, 0, wall_ms, wall_ms, producer_id, epoch, -1, 1)
     body = [b"\0", _zigzag(0), _zigzag(0)]
     _put(body, _MARKER_KEY.pack(0, commit))
@@ -152,7 +152,7 @@ def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int
 
 
 def length(payload: bytes) -> int:
-    """Return the value of the length field of the Kafka batch that has this stored payload.
+    """Return the size that a stored batch declares in Kafka's ``batchLength`` field, to compare with the size limit.
 
     Kafka's default limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a
     batch that fits Kafka's limit also fits raftmq's.

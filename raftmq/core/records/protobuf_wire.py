@@ -79,7 +79,9 @@ def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0)
 
 
 def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, timestamp_ms: int = 0) -> bytes:
-    """Encode a record as ``encode_record`` does, with `headers`, a serialised ``Record`` that has only headers."""
+    """Encode a record with headers as an element of a protobuf ``RecordSet``. `headers` must already be encoded, as a
+    serialised ``Record`` that has only headers.
+    """
     rest = headers + _TIMESTAMP + varint(timestamp_ms) if timestamp_ms else headers
     if value is None:
         body = rest if key is None else _KEY + varint(len(key)) + key + rest
@@ -91,7 +93,7 @@ def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, 
 
 
 def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
-    """Encode headers for ``encode_with_headers``.
+    """Encode (name, value) pairs as the protobuf header fields of a record.
 
     Return None if they exceed a limit or are not a list or tuple of (str, bytes) pairs. The caller diagnoses the error.
     """
@@ -119,7 +121,7 @@ def _before_header_value(name: str, size: int) -> bytes:
 
 
 def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> bytes:
-    """Encode each key and value as ``encode_record`` does, and join the results."""
+    """Encode parallel lists of keys and values as a protobuf ``RecordSet`` of records without headers."""
     if keys.count(None) < len(keys):
         return b"".join([encode_record(key, value) for key, value in zip(keys, values, strict=True)])
     if len(set(map(len, values))) == 1:  # values of equal size, a common case, share one prefix
@@ -130,7 +132,7 @@ def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> byt
 
 @lru_cache(maxsize=4096)
 def encoded_size(key_size: int | None, value_size: int) -> int:
-    """Return the size that ``encode_record`` produces for these sizes. `key_size` is None if there is no key."""
+    """Return the encoded size of a record without headers or a timestamp. `key_size` is None if it has no key."""
     if key_size is None:
         return len(_before_value(value_size)) + value_size
     return sum(map(len, _around_key(key_size, value_size))) + key_size + value_size
@@ -138,14 +140,18 @@ def encoded_size(key_size: int | None, value_size: int) -> int:
 
 @lru_cache(maxsize=4096)
 def _before_value(size: int, behind: int = 0) -> bytes:
-    """Encode what precedes the value of a record without a key. `behind` is the size of the fields after the value."""
+    """Return the protobuf tags and lengths that precede the value of a record without a key. `size` is the size of the
+    value, and `behind` is that of the fields after it.
+    """
     inner = _VALUE + varint(size)
     return _RECORDS + varint(len(inner) + size + behind) + inner
 
 
 @lru_cache(maxsize=4096)
 def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes, bytes]:
-    """Encode the bytes before the key and between key and value. `behind` is the size of the fields after the value."""
+    """Return the protobuf tags and lengths that go before a record's key, and those between its key and its value.
+    `behind` is the size of the fields after the value.
+    """
     before_key, before_value = _KEY + varint(key_size), _VALUE + varint(value_size)
     body_size = len(before_key) + key_size + len(before_value) + value_size + behind
     return _RECORDS + varint(body_size) + before_key, before_value
@@ -252,7 +258,8 @@ def parse_request(request_class: type[Message], data: bytes) -> Message:
 
 
 def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: int) -> int:
-    """Count the protobuf fields in ``data[at:end]`` against the budget `left`, and return what remains of it.
+    """Count the protobuf fields in ``data[at:end]``, including nested ones, without parsing the message. `left` is how
+    many more fields the request may have, and the result is that number minus the count.
 
     Raises _TooManyFields, or IndexError if the bytes end early.
     """
@@ -282,7 +289,9 @@ def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: 
 
 
 def _count_within(data: bytes, at: int, end: int, field: Field | None, left: int) -> int:
-    """Count the fields or packed numbers in a length-delimited field against the budget `left`, and return the rest."""
+    """Count the nested fields or packed numbers inside one length-delimited protobuf field, and return the remaining
+    field budget, `left`, minus that count.
+    """
     if field is None:
         return left
     name, inner, packed = field
@@ -310,7 +319,9 @@ def _fields(descriptor: Descriptor) -> dict[int, Field]:
 
 
 def _has_lists(descriptor: Descriptor, above: tuple[Descriptor, ...]) -> bool:
-    """Return whether a message type contains lists, which can make it large. `above` has the types that contain it."""
+    """Return whether a protobuf message type can have any number of fields, because it has a repeated field at some
+    depth or is recursive. `above` lists the enclosing types.
+    """
     return descriptor in above or any(
         field.is_repeated or (field.message_type is not None and _has_lists(field.message_type, (*above, descriptor)))
         for field in descriptor.fields

@@ -239,7 +239,8 @@ class SparseBatch:
 def sparse_batches(
     rows: Iterable[tuple[bytes, bytes]], position: Offset, *, exact_times: bool = False
 ) -> Iterator[SparseBatch]:
-    """Build batches for a reader at `position` from a segment's record `rows`, which are in offset order.
+    """Assemble the records of a compacted segment into batches for a consumer that reads from the offset `position`.
+    `rows` are the stored records, in offset order.
 
     Each batch begins where the previous one ends, because readers treat a gap between batches as lost records. Raises
     CorruptSegment.

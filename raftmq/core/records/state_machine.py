@@ -15,7 +15,7 @@ from raftmq.core.records.entry import LogEntry
 
 
 class StateKind(IntEnum):
-    """The kind of a stored state machine row, which is the second part of its ``state`` key.
+    """The type tag in the storage key of a state machine's row, which says what the row holds, such as a producer.
 
     The numbers are on disk: never change or reuse one.
     """
@@ -59,7 +59,9 @@ class StateKind(IntEnum):
 
 
 class TopicKind(IntEnum):
-    """Chooses the state machine of a topic's partitions. The numbers are on disk: never change or reuse one."""
+    """Whether a topic holds user records, consumer groups or transactions, which selects the state machine of its
+    partitions. The numbers are on disk: never change or reuse one.
+    """
 
     RECORDS = 0
     """An ordinary topic that holds users' records."""

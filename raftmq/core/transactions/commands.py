@@ -24,7 +24,7 @@ NUMBERED_VERSION = 2
 
 @frozen
 class TakeOver:
-    """Gives a transactional id to a new producer. See ``transaction.take_over``."""
+    """Assigns a transactional id to a producer that starts or restarts, which fences the previous producer."""
 
     timeout_ms: int
     new_producer_id: ProducerId
@@ -63,7 +63,7 @@ class Abort:
 
 @frozen
 class Finish:
-    """Records that all participants know how this producer's transaction ended."""
+    """Records that a transaction is complete: all its partitions and groups have applied the commit or abort."""
 
     producer_id: int
     producer_epoch: int

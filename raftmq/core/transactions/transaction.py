@@ -114,9 +114,9 @@ def take_over(
 ) -> Transaction:
     """Assign the transactional id to a producer that starts or restarts.
 
-    With `expected`, this succeeds only if the id has that producer and epoch, or had them last and nobody has taken it
-    over since. That lets a producer continue when it never learned how its transaction ended. `new_id` is used if
-    another producer id is needed.
+    With `expected`, this succeeds only if the id has that producer and epoch, or had them last and no other producer
+    has taken it over since. That lets a producer continue when it never learned how its transaction ended. `new_id` is
+    used if another producer id is needed.
 
     Raises NotReady while a transaction is open or ending. An open one must be aborted first.
     """
@@ -175,8 +175,8 @@ def enlist(
 
 
 def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
-    """Return the state after the commit or abort that `asked` requests. `asked.epoch_after` is ignored, and
-    `asked.number` must be the result of ``next_number`` or 0.
+    """Commit or abort the producer's transaction as `asked` requests, and return the new state of the transactional id.
+    `asked.epoch_after` is ignored, and `asked.number` must be the result of ``next_number`` or 0.
 
     Repeating the same end changes nothing. The opposite end is rejected, because the outcome is decided. Raises
     NotReady while the previous transaction is still ending.
@@ -196,7 +196,8 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
 
 
 def next_number(known: Transaction, *, may_begin: bool) -> int:
-    """Return the sequence number for the next commit or abort that does not bump the producer epoch.
+    """Return the sequence number of the producer's next transaction marker, or 0 if markers are not numbered yet. The
+    number distinguishes consecutive transactions that share a producer epoch.
 
     `may_begin` means that the coordinator knows that the cluster version allows numbers. Once an end has had a number,
     all later ones get one too, because the next coordinator may not have learned the cluster version yet.
@@ -248,7 +249,7 @@ def _decided(
 
 
 def _after(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
-    """Return the next producer id and epoch. The highest epoch is reserved for the final marker sent to
-    participants.
+    """Bump the producer epoch, or switch to `new_id` at epoch 0 if the epochs are used up, and return (id, epoch). The
+    highest epoch is reserved for the old id's last transaction marker.
     """
     return (producer_id, epoch + 1) if epoch + 1 < EPOCH_MAX else (new_id, 0)

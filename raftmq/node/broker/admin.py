@@ -168,14 +168,16 @@ class AdminService:
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
-        """Route the request to the controller leader if it must mark an auto-expiring topic as used."""
+        """Route a DescribeTopic request to the controller leader if it must reset the idle timer of a topic that is
+        deleted when unused. Return None if this node can answer it.
+        """
         topic = self._view.controller.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def _touch(self, name: str, context: CallContext) -> None:
-        """Mark a topic as used.
+        """Reset the idle timer of a topic that is deleted automatically when it is unused.
 
         The controller leader serializes this with its decisions, so a deletion either comes first and is visible, or
         sees the touch. A quorum then confirms the leader, because a new leader restarts all idle timers.
@@ -239,7 +241,7 @@ def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicReq
 
 
 def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
-    """Return whether the request uses settings introduced in cluster version 11."""
+    """Return whether the request sets AMQP queue settings or an idle expiry, which need cluster version 11."""
     return bool(request.amqp_settings or request.unused.ByteSize())
 
 

@@ -146,7 +146,7 @@ class Producers:
     async def init_producer(
         self, request: broker_pb2.InitProducerRequest, context: CallContext
     ) -> broker_pb2.InitProducerResponse:
-        """Allocate producer ids, or return the next epoch of an existing id.
+        """Allocate new producer ids or, if the request has a producer id, bump that producer's epoch.
 
         A partition learns of a new epoch from its first batch and rejects earlier epochs from then on.
         """

@@ -32,7 +32,7 @@ from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
 
 HEARD_WITHIN_MS = 6_000
-"""Default time without a message after which a node is reported as not heard."""
+"""Default time without a message after which a node is reported as unreachable."""
 
 
 async def _is_nowhere(_: NodeId) -> bool:
@@ -69,7 +69,7 @@ class OtherNodes:
     """The other nodes of the cluster, and whether this node can reach them.
 
     `known` returns the nodes in cluster.yml or the metadata, except `me`. `accepts` returns whether a process accepts
-    connections at a node's address. A node counts as heard if it has been silent for less than `heard_within_ms`.
+    connections at a node's address. A node counts as reachable if it has been silent for less than `heard_within_ms`.
     """
 
     def __init__(
@@ -91,7 +91,9 @@ class OtherNodes:
         return sorted({self._me, *self.known()})
 
     def target(self, request: Any) -> AtNode | None:
-        """Return the node named by ``request.node_id``, or None if it is unset or this node. Raises UnknownNode."""
+        """Route a request to the node in its ``node_id`` field. Return None, so that it is handled locally, if the
+        field is unset or names this node. Raises UnknownNode.
+        """
         node = NodeId(request.node_id)
         if node in (0, self._me):
             return None
@@ -134,7 +136,7 @@ CLIENTS_NAMED = 10
 def restraints(
     backpressure: Backpressure, quotas: Quotas, image: MetadataImage, now: Tick
 ) -> list[cluster_pb2.Restraint]:
-    """Return the throttles that were active in the last `RECENT_MS`."""
+    """Report the backlog limits and client quotas that have throttled traffic on this node in the last `RECENT_MS`."""
     return [*_depths(backpressure, image, now), *_quotas(quotas)]
 
 
@@ -180,7 +182,7 @@ def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
 DESCRIBE_CLUSTER = "/raftmq.v1.Cluster/DescribeCluster"
 TRANSFER_LIMIT_MS = 10_000
 SILENCE_MAX_MS = 2**39
-"""A silence longer than any that can be measured, which means that the node was never heard."""
+"""A silence longer than any that can be measured, which means that no message has ever arrived from the node."""
 
 _DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") for level in DiskLevel}
 

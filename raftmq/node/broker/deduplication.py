@@ -45,8 +45,8 @@ class ProduceOnce:
         return self._producing.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
-        """Append records to the requested partition as its leader. If the request names no partition, choose the
-        partitions so that a retry is still recognized as a duplicate, and send the records there.
+        """Handle a produce request. If it names a partition, append the records there as the leader. Otherwise forward
+        them to partitions chosen so that a retry is recognized as a duplicate even after partitions were added.
         """
         if request.HasField("partition"):
             return await self._producing.produce(request, context)
@@ -79,7 +79,9 @@ class ProduceOnce:
         return ways[known.index(max(known))]
 
     async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
-        """Return how many records in `parts` their target partitions recognize as duplicates by message id."""
+        """Ask the target partitions of `parts` whether they already have the request's message id, without appending
+        anything. Return the number of records in the parts for which they do.
+        """
 
         async def ask(part: SubRequest) -> int:
             offered = deepcopy(part.request)
@@ -98,7 +100,7 @@ def _places(parts: Sequence[SubRequest]) -> list[tuple[int, Sequence[int]]]:
 
 
 def former_counts(topic: TopicRecord, now_ms: int) -> list[int]:
-    """Return the topic's earlier partition counts, latest first, that are still within the message id window."""
+    """Return the partition counts that the topic had earlier in its deduplication window, latest first."""
     if not topic.partitions[-1].added_ms:
         return []
     since = now_ms - (topic.settings.message_id_window_ms or DEFAULT_WINDOW.age_ms)

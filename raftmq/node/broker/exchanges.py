@@ -107,7 +107,9 @@ class RoutingCounts:
 
 
 class PublishMethod:
-    """Implements Publish, and the routing that it shares with TraceRoute."""
+    """Implements the Publish call, which routes records through an exchange and appends them to the matching topics.
+    The TraceRoute call uses the same routing.
+    """
 
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher, counts: RoutingCounts) -> None:
         self._view = view
@@ -259,7 +261,9 @@ class PublishMethod:
 
 
 def _check(request: exchanges_pb2.PublishRequest) -> None:
-    """Run the topic-independent checks first, so that errors name the original field and nothing is appended."""
+    """Validate a Publish request before it is routed to any topic, so that an invalid request appends nothing and the
+    error names a field of the Publish request.
+    """
     if request.acks not in types_pb2.Acks.values():
         raise InvalidArgument(f"{request.acks} is not a supported value for acks", field="acks")
     if request.HasField("batch"):

@@ -131,13 +131,17 @@ class FetchMethod:
 
 
 async def _breathe(number: int) -> None:
-    """Yield to the event loop every `AT_ONCE` items, so that a mebibyte of small records cannot delay heartbeats."""
+    """Yield to the event loop after every `AT_ONCE` records or batches, so that a large fetch cannot delay
+    heartbeats.
+    """
     if not number % AT_ONCE:
         await asyncio.sleep(0)
 
 
 def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bool) -> None:
-    """Add a batch to the response, copying its bytes once. With `kafka_batches`, Kafka's format is kept."""
+    """Add a stored batch to a fetch response. A batch in Kafka's format is converted to raftmq's format, unless
+    `kafka_batches` is set. Other batches are copied only once.
+    """
     stored = response.batches.add(
         base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload
     )
@@ -150,7 +154,7 @@ def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bo
 
 
 def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
-    """Add placeholder batches for any offsets skipped between `position` and `until`."""
+    """Add placeholder batches to a fetch response that tell the consumer to skip the offsets in [position, until)."""
     while position < until:
         size = min(until - position, GAP_MAX)
         batch = gap_batch(size)

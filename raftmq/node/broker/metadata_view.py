@@ -46,7 +46,7 @@ NAME_SHOWN = 100
 
 
 class TransactionParts(Protocol):
-    """The interface through which leaders call transaction coordinators; see ``TransactionClient``."""
+    """The interface through which a leader adds partitions and groups to a transaction, and appends in one."""
 
     async def enlist(
         self,
@@ -164,7 +164,8 @@ class MetadataView:
         return list(found.values())
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
-        """Return the limits that `topic` and its back-pressure queue groups impose on each append.
+        """Return the limits that apply to each append to `topic`: its minimum in-sync replicas, its maximum batch size,
+        and the backlog limits of the topic and its queue groups.
 
         Every writer except a mirror calls this, so it also raises the errors of ``expect_writable``.
         """
@@ -199,7 +200,9 @@ class MetadataView:
         raise TopicReadOnly(f"topic {topic.name} is a mirror, and is read-only until it is promoted", field="topic")
 
     def expect_version(self, needed: int) -> None:
-        """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""
+        """Raise ClusterTooOld unless the cluster version is at least `needed`. Once it is, no node can be downgraded to
+        a release that lacks the feature.
+        """
         if (version := self.controller.image.cluster_version) < needed:
             raise ClusterTooOld(
                 f"this feature needs cluster version {needed}, but the cluster is at {version}: "
@@ -220,7 +223,8 @@ class MetadataView:
             waited_ms += REPLAY_PAUSE_MS
 
     def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
-        """Wrap a controller method so that it rejects requests which the controller leader is too old to understand.
+        """Wrap a controller method for rolling upgrades, so that a request which uses new fields is rejected while the
+        controller leader runs a release that does not know them.
 
         While a node older than `version` leads the controller, requests for which `needs` is true fail with
         ClusterTooOld. That node would otherwise ignore the new fields and report success.

@@ -47,7 +47,9 @@ class PolicyMethods:
         return admin_pb2.DeletePolicyResponse(header=self._view.controller_header())
 
     async def _change(self, decide: Decide, context: CallContext) -> None:
-        """Commit a change, and wait for its rollout. A long rollout continues after the response."""
+        """Commit a policy change, and wait until it is applied to the matching queues and exchanges. If that takes more
+        than half of the call's remaining time, it continues in the background.
+        """
         await self._view.decide(decide, context)
         await self._rollout.wait(context.remaining_ms // 2)
 

@@ -90,7 +90,8 @@ class PollMethod:
     async def _positions(
         self, request: groups_pb2.PollRequest, context: CallContext
     ) -> tuple[Sequence[ReadPosition], bool]:
-        """Return the positions of the member's partitions that have a leader, and whether that covers all of them.
+        """Return the offsets from which a group member should read its assigned partitions, and whether all of them are
+        included. Partitions without a leader are left out.
 
         A partition is skipped while an open transaction is about to replace the offset at which the member would start.
         """
@@ -116,8 +117,8 @@ class PollMethod:
     async def _begin(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
     ) -> set[tuple[str, int]]:
-        """Commit a consumer group's starting offsets in partitions that it begins to read, so that the next consumer
-        starts there too and the records are retained.
+        """Commit the starting offsets of partitions that a consumer group reads for the first time. The records are
+        then retained, and a member that takes over a partition starts at the same offset.
 
         Returns the partitions for which the coordinator rejected the offset.
         """

@@ -84,7 +84,7 @@ class ProduceMethod:
         """Chooses partitions for requests that have neither a key nor a partition."""
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
-        """Return where `request` must be routed.
+        """Validate a produce request, and return the partition leader or leaders to which it must be routed.
 
         If it names no partition, one is chosen and written into it. If its keys map to several partitions, it is split
         into one request for each.
@@ -107,8 +107,8 @@ class ProduceMethod:
         return Target(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
 
     def parts(self, request: broker_pb2.ProduceRequest, topic: TopicRecord, count: int) -> list[SubRequest]:
-        """Validate a produce request that has a message id, and split it by partition as if `topic` had `count`
-        partitions.
+        """Validate a produce request, and split it by partition as if `topic` had `count` partitions. Deduplication
+        uses this to find where the records of a retry went before the topic gained partitions.
         """
         _check_shape(request, topic)
         acks_of(request)
@@ -455,7 +455,8 @@ class _Pipeline:
         context: CallContext,
         settle: Respond,
     ) -> None:
-        """Append one batch.
+        """Route and append one request of a produce stream, keeping its order relative to earlier requests, and pass
+        the response or error to `settle`.
 
         `before` is the previous request to the same partition if it was still in flight, and `looking` is the latest
         one that had to wait for topic metadata.
@@ -481,7 +482,9 @@ class _Pipeline:
             settle(lambda: response)
 
     async def send_results(self, reader: asyncio.Task[None]) -> None:
-        """Send results as they come, until `reader` is done and nothing is in flight."""
+        """Send produce results to the client as they become ready, until the task that reads its requests (`reader`)
+        has finished and no request is in flight.
+        """
         reader.add_done_callback(lambda _: self._has_results.wake())
         results = self._results
         while self._count or not reader.done():

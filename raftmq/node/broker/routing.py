@@ -1,4 +1,5 @@
-"""Routing for publishers that are not AMQP clients, and the broker's view of AMQP's transient queues.
+"""Exchange routing for publishers of other protocols than AMQP, including routing to transient queues, which AMQP
+clients keep in the memory of one node.
 
 Transient queues and their bindings are not in the metadata. The AMQP front end registers them here, so that they count
 for every protocol: their names are taken, and their bindings receive messages.
@@ -17,7 +18,7 @@ Headers = Sequence[tuple[str, bytes]]
 
 
 class TransientQueues(Protocol):
-    """The transient queues of all nodes."""
+    """The interface to the transient (in-memory) AMQP queues on all nodes, which the AMQP listener implements."""
 
     async def exists(self, name: str) -> bool:
         """Return whether a transient queue has this name. Raise Unavailable if its node does not respond."""

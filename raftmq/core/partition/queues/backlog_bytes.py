@@ -13,7 +13,7 @@ _PART_MASK = (1 << WIDTH) - 1
 
 
 class SizeTotals:
-    """Adds up the sizes of a set of records that changes little between calls.
+    """Computes the total size of the records in a queue group's backlog, reusing partial sums from the last call.
 
     It caches the total of every 256 offsets, and recomputes those whose members have changed. State transitions
     therefore need no bookkeeping, and groups without such a limit pay nothing. The size of an open record never
@@ -26,7 +26,7 @@ class SizeTotals:
         """The members of each page at the last call, and the totals of its parts."""
 
     def total(self, pages: Iterable[tuple[int, int]]) -> int:
-        """Return the total size of the open records in `pages`, which are pairs of a page number and its bitmap."""
+        """Return the total size of a set of unfinished records, given as (page number, bitmap of offsets) pairs."""
         self._pages = {page: (bits, self._parts(page, bits)) for page, bits in pages if bits}
         return sum(sum(parts) for _, parts in self._pages.values())
 

@@ -25,7 +25,9 @@ PROCESSED_KEY_BYTES_MAX = 256
 
 
 class SettleKind(IntEnum):
-    """How a worker settles a record. The numbers are in the log."""
+    """What a worker does with a delivered record: acknowledge, release, retry or dead-letter (park) it. The numbers are
+    stored in the log.
+    """
 
     ACK = 1
     RELEASE = 2
@@ -140,7 +142,7 @@ class Settle:
 
 @frozen
 class Reserve:
-    """Acknowledge records of one lease in a producer's transaction.
+    """A command that acknowledges leased records as a part of a producer's transaction.
 
     They are acknowledged if it commits and released if it aborts. Until then they stay leased, regardless of the
     deadline. The result is Settled, with OK, DUPLICATE or LEASE_EXPIRED for each record, or Rejected(FENCED) if the
@@ -169,7 +171,8 @@ class Extend:
 
 @frozen
 class Retime:
-    """Give some records of a lease their own deadline, `lease_ms` from now, which may be sooner or later than before.
+    """A command that changes the lease deadline of individual records to `lease_ms` from now, like the SQS action
+    ChangeMessageVisibility. The new deadline may be earlier or later than the old one.
 
     They no longer depend on the rest of the lease, and their tokens stay the same. The result is Retimed.
     """
@@ -319,7 +322,7 @@ QueueOp = (
 
 
 def bytes_at_most(op: QueueOp) -> int:
-    """Return an upper estimate of the bytes that `op` adds to an entry, without encoding it."""
+    """Return an upper bound on the encoded size of a queue operation in a log entry, without encoding it."""
     match op:
         case Settle():
             texts = 4 * (len(op.reason) + len(op.error))

@@ -152,7 +152,9 @@ class QueueGroup:
 
     @property
     def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
-        """The timer queues for all time-driven changes of record state, except lease expiry."""
+        """The three timer queues: delayed deliveries by log time, delayed deliveries by wall-clock time, and message
+        expiry. Lease deadlines are tracked separately.
+        """
         return self.due_ticks, self.due_walls, self.expiries
 
     @property
@@ -173,7 +175,7 @@ class QueueGroup:
 
     @property
     def breaker_until(self) -> int:
-        """The log tick until which the circuit breaker is or was open, or 0 if it is closed.
+        """The log time at which the circuit breaker's pause of deliveries ends or ended, or 0 if the breaker is closed.
 
         Only a success closes it.
         """
@@ -199,7 +201,7 @@ class QueueGroup:
                 )
 
     def is_idle(self, offset: int) -> bool:
-        """Return whether the record is idle, which means ready, waiting or delayed."""
+        """Return whether the record awaits delivery: it is ready, behind an earlier record of its key, or delayed."""
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
 
     def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
@@ -238,7 +240,9 @@ class QueueGroup:
         return self._totals.total((page, backlog(page)) for page in self.open.pages())
 
     def parks(self, how: QueueCounter) -> bool:
-        """Return whether records removed for this reason are parked as dead letters rather than discarded."""
+        """Return whether the group dead-letters records instead of discarding them when they expire or overflow. `how`
+        says which of the two happened.
+        """
         if how is QueueCounter.EXPIRED:
             return self.settings.parks_expired
         return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
@@ -282,8 +286,8 @@ class QueueGroup:
                 yield from (at for at in timed if self.has_its_time(at, now))
 
     def grantable(self, log_tick: int, run_max: int = 1) -> int:
-        """Return the maximum number of records that a consumer could lease at `log_tick`, with up to `run_max`
-        per key.
+        """Return how many records a consumer could lease at the time `log_tick`, given the ready records, the delivery
+        rate limit and the circuit breaker. A lease may take up to `run_max` records of each key.
         """
         settings = self.settings
         count = self.ready * run_max
@@ -311,11 +315,11 @@ class QueueGroup:
         return at
 
     def next_tick(self) -> int | None:
-        """Return the log tick of the next time-driven change, or None if there is none."""
+        """Return when the next lease expires or delayed record becomes due on the log's clock, or None if none does."""
         return _first(self.leases.next_deadline(), self.due_ticks.next_time())
 
     def next_wall(self) -> int | None:
-        """Return the wall-clock time of the next time-driven change, or None if there is none."""
+        """Return the wall-clock time at which the next scheduled record is due or the next record expires, or None."""
         return _first(self.due_walls.next_time(), self.expiries.next_time())
 
     # -- moves -----------------------------------------------------------------------------------------------------
@@ -333,12 +337,12 @@ class QueueGroup:
         self._place_idle(offset, key, now)
 
     def give_back(self, offset: int, now: Now) -> None:
-        """Make a record ready, waiting or delayed again after its lease has ended."""
+        """Requeue a record for delivery after its lease has ended."""
         self._place_idle(offset, self._key(offset), now)
 
     def defer_expiry(self, offset: int) -> bool:
-        """Exempt a record with a scheduled delivery time from expiry by append time, and return whether it has one.
-        Such a record expires later, by its delivery time. Call this for offsets before `expired_below`.
+        """Start a scheduled record's time to live at its delivery time instead of its append time. Return False, and do
+        nothing, if the record has no scheduled delivery time. Call this for offsets before `expired_below`.
         """
         if due_ms := self.scheduled_ms(offset):
             self.aging.add(due_ms, offset)
@@ -363,7 +367,9 @@ class QueueGroup:
         records.set(records.deliveries, offset, before + 1)
 
     def park(self, offset: int, reason: str, error: str, now: Now) -> None:
-        """Park a record, so that it is not delivered until it is redriven. It must have left its previous state."""
+        """Dead-letter a record, so that it is not delivered until it is redriven. The caller must have removed it from
+        its previous state.
+        """
         self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
         self.counters[QueueCounter.PARKED] += 1
         if key := self._leave_key_queue(offset):
@@ -377,7 +383,9 @@ class QueueGroup:
             self._promote(key, now)
 
     def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
-        """Discard or park a record if it is ready, waiting or delayed, and return whether it was. See ``lose``."""
+        """Discard or dead-letter a record that awaits delivery, for the reason `how`. Return False, and do nothing, if
+        the record is in flight, dead-lettered or finished.
+        """
         if not self._withdraw(offset):
             return False
         self.lose(offset, how, now)
@@ -394,7 +402,9 @@ class QueueGroup:
             self.close(offset, how, now)
 
     def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
-        """Discard or park many ready, waiting or delayed records, as ``lose`` does. `offsets` must be ascending."""
+        """Discard many records that await delivery, or dead-letter them if the group's settings say so for the reason
+        `how`. `offsets` must be ascending.
+        """
         self.dispatch.discard_sorted(offsets, self.records)
         for place in (self.waiting, self.delayed):
             if place:
@@ -411,7 +421,8 @@ class QueueGroup:
             self._promote(key, now)
 
     def close_ready(self, below: int, how: QueueCounter) -> int:
-        """Discard the ready records before an offset that have no copy outside the log, and return how many.
+        """Discard the ready records before the offset `below` in bulk, and return how many. Records that were copied
+        out of the log to survive retention are kept.
 
         This works on whole bitmap pages, because there may be many millions of records. It is only for groups without
         ordering, lanes or priorities.
@@ -431,12 +442,14 @@ class QueueGroup:
         return closed
 
     def close_parked(self, offset: int, how: QueueCounter) -> None:
-        """Mark a parked record as finished. Parked records are not in their key's queue, so that queue is unchanged."""
+        """Remove a dead letter from the group permanently. It has already left the per-key ordering queue."""
         self.parked.remove(offset)
         self._close(offset, how, 0)
 
     def close_many(self, offsets: Sequence[int], how: QueueCounter) -> None:
-        """Close the ascending `offsets`, which must already be removed from their states and key queues."""
+        """Mark the records at the ascending `offsets` as finished. The caller must have removed them from their
+        previous states and from the per-key ordering queues.
+        """
         closed = self.open.discard_sorted(offsets)
         assert closed == len(offsets), "only open records are closed"
         self.closed += closed
@@ -448,7 +461,8 @@ class QueueGroup:
                 self._drop_page(page)
 
     def pass_time(self, now: Now, most: int) -> int:
-        """Make due records ready and expire overdue ones, up to `most` in all, and return how many changed.
+        """Make delayed records deliverable once they are due, and expire records that are past their expiry time.
+        Handle at most `most` records, and return how many were handled.
 
         ``ops.expire`` handles leases.
         """
@@ -516,14 +530,16 @@ class QueueGroup:
             self._offer(offset, now)
 
     def _promote(self, key: int, now: Now) -> None:
-        """Make the first record of a key ready or delayed, unless it must wait for leased records of that key."""
+        """Unblock the oldest unfinished record of a key, unless it must wait for in-flight records of that key."""
         if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):
                 self._offer(head, now)
 
     def _offer(self, offset: int, now: Now) -> None:
-        """Make a record that waits for no other record ready, or delayed if it is not due yet."""
+        """Mark a record that is not blocked by key ordering as ready for delivery, or as delayed if it is not
+        due yet.
+        """
         if self.has_come(offset, now):
             self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
         else:
@@ -536,13 +552,15 @@ class QueueGroup:
         self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
 
     def _withdraw(self, offset: int) -> bool:
-        """Remove a record from the ready, waiting or delayed set, and return whether it was in one of them."""
+        """Remove a record from those that await delivery (ready, waiting or delayed), and return whether it
+        was there.
+        """
         if self.waiting.discard(offset) or self.delayed.discard(offset):
             return True
         return self.dispatch.discard(offset, self.records.priorities[offset], self.records.lanes[offset])
 
     def _leave_key_queue(self, offset: int) -> int:
-        """Remove a record from its key's queue, and return the key, or 0 if it has none."""
+        """Remove a record from the queue that keeps its key's records in order. Return the key's hash, or 0 if none."""
         if key := self._key(offset):
             self.keys.remove(key, offset)
         return key

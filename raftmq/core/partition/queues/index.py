@@ -32,7 +32,9 @@ COMPACT = 64
 
 
 class Line:
-    """A sorted list of offsets with cheap removal. It is created with at least two offsets."""
+    """A sorted list of offsets that removes one cheaply, by marking its slot instead of shifting the others. It is
+    created with at least two offsets.
+    """
 
     __slots__ = ("_entries", "_first", "_gone")
 
@@ -113,7 +115,7 @@ class OffsetsByHash:
         return line.lowest if isinstance(line, Line) else line
 
     def add(self, number: int, offset: int) -> None:
-        """Add an offset that is not present."""
+        """Add `offset` to the group of the hash `number`, which must not contain it yet."""
         line = self._lines.get(number)
         if line is None:
             self._lines[number] = offset
@@ -123,7 +125,7 @@ class OffsetsByHash:
             self._lines[number] = Line(line, offset)
 
     def remove(self, number: int, offset: int) -> None:
-        """Remove an offset that is present."""
+        """Remove `offset` from the group of the hash `number`, which must contain it."""
         line = self._lines[number]
         if isinstance(line, Line):
             if not line.remove(offset):
@@ -166,7 +168,7 @@ class KeyQueues(OffsetsByHash):
 
 
 class _Lanes(OffsetsByHash):
-    """The ready records of one priority, grouped into lanes that take turns for fair delivery."""
+    """The ready records of one priority, split into lanes by their fairness key and delivered round-robin by lane."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -308,7 +310,9 @@ class Schedule:
         return None
 
     def next_time(self) -> int | None:
-        """Return when the next timer is due. For an overdue timer this is in the past, which triggers another pass."""
+        """Return when the next timer is due, or None if there is no timer. The time is in the past if an earlier
+        ``pass_time`` call reached its limit and left due timers unfired.
+        """
         moment = self.late or self.next()
         return None if moment is None else moment.time
 

@@ -17,7 +17,7 @@ def check_group(group: QueueGroup, now: Now) -> None:
 
 
 def check_numbers(group: QueueGroup) -> None:
-    """Check that the group's counts add up, which is the cheap part of ``check_group``. Raises AssertionError."""
+    """Assert that the numbers of records in each state add up to the queue group's totals. This is a cheap check."""
     idle = group.ready + len(group.waiting) + len(group.delayed)
     opened = idle + group.leases.outstanding + len(group.parked.offsets)
     assert opened == len(group.open), f"{opened} records are in an open state, {len(group.open)} are open"

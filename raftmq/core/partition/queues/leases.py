@@ -34,7 +34,8 @@ SETTLED_MAX = 4096
 
 
 class Lease:
-    """A set of records that are in flight to one worker, with their deadline and how each was settled.
+    """The records that one worker received together: their shared deadline, and which of them are acknowledged,
+    otherwise settled or still in flight.
 
     Invariant: `outstanding` and the masks in `settled` are disjoint.
     """
@@ -85,8 +86,8 @@ class Lease:
         return at if at < len(self.offsets) and self.offsets[at] == offset else None
 
     def outstanding_mask(self, offsets: array[int]) -> int:
-        """Return a bitmask of the positions of the ascending `offsets` in the lease, or 0 unless all are unsettled and
-        distinct.
+        """Return a bitmask with one bit for each of the ascending `offsets`, at its position in the lease. Return 0 if
+        an offset is repeated or is not in flight under this lease.
         """
         first = bisect_left(self.offsets, offsets[0]) if offsets else 0
         if self.offsets[first : first + len(offsets)] == offsets:
@@ -96,8 +97,8 @@ class Lease:
         return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
 
     def settle(self, mask: int, kind: int | None) -> None:
-        """Mark the unsettled records in the bitmask `mask` as settled. If `kind` is None, they moved to another lease
-        and are forgotten.
+        """Mark the in-flight records that the bitmask `mask` selects as settled with the outcome `kind`, such as an
+        acknowledgement. If `kind` is None, they moved to another lease and no outcome is recorded.
         """
         self.outstanding &= ~mask
         if kind is None:
@@ -234,8 +235,8 @@ class Leases:
         self.changed.add(lease_id)
 
     def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int | None) -> None:
-        """Settle a lease's unsettled records in the bitmask `mask`. If too many settled leases are kept, drop the
-        oldest.
+        """Mark the in-flight records of a lease that the bitmask `mask` selects as settled with the outcome `kind`. A
+        limited number of fully settled leases is remembered, and the oldest is dropped beyond that.
         """
         lease.settle(mask, kind)
         self.outstanding -= mask.bit_count()
@@ -348,7 +349,7 @@ BURST_MS = 100
 
 
 class Rate(NamedTuple):
-    """A drain rate of `per_s` records per second (at least 1), shared by `parts` partitions."""
+    """A queue group's delivery rate limit: `per_s` records per second (at least 1), split over `parts` partitions."""
 
     per_s: int
     parts: int = 1
@@ -413,7 +414,9 @@ class Breaker:
         return True
 
     def allowed(self, log_tick: int, leased: int, wanted: int) -> int:
-        """Return how many of `wanted` records may be leased while `leased` others are in flight."""
+        """Return how many of `wanted` records the circuit breaker lets through: all if it is closed, none during its
+        pause, and afterwards one trial record if no others are in flight (`leased`).
+        """
         if self.until == 0:
             return wanted
         if log_tick < self.until or leased:

@@ -122,8 +122,8 @@ class Queues:
         return Offset(min(self._first_idle(group) for group in asked))
 
     def done_below(self) -> Offset:
-        """Return the offset before which no queue group needs the log, once leased, delayed and parked records are
-        copied out.
+        """Return the offset below which all queue groups have finished with the log, so that retention may delete it.
+        In-flight, delayed and dead-lettered records do not hold this offset back, because they can be copied out first.
 
         There must be at least one group.
 
@@ -133,15 +133,15 @@ class Queues:
         return Offset(min(map(self._first_idle, self.groups.values())))
 
     def known_below(self) -> Offset:
-        """Return the offset below which every queue group has read all of the log's records into its own state.
+        """Return the lowest offset that some queue group has not yet enqueued from the log.
 
         A trim for age or size stops here, because later records may be scheduled.
         """
         return Offset(min(group.frontier for group in self.groups.values()))
 
     def keeps_for_all(self) -> bool:
-        """Whether retention must wait for every group of the topic, so that consumer groups have to be checked as
-        well.
+        """Whether some queue group uses the ``all_groups`` retention mode, in which records stay in the log until the
+        topic's consumer groups have read them too.
         """
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
@@ -175,7 +175,9 @@ class Queues:
     # -- entries ---------------------------------------------------------------------------------------------------
 
     def pass_time(self, now: Now) -> None:
-        """Advance time for an entry without a queue command. This is nearly free if nothing is due."""
+        """Fire the queue timers, such as lease expiries, that are due at `now`. This is called for log entries without
+        a queue command, and is nearly free if nothing is due.
+        """
         self._now = now
         if self.groups and self.due().is_over(now):
             self._pass_time(now)
@@ -184,7 +186,8 @@ class Queues:
     def apply(
         self, command: QueueCommand, now: Now, bounds: Bounds, joins: Joins = lambda _: True
     ) -> tuple[QueueAnswer, ...]:
-        """Advance time, apply the ops in order, and return one result for each.
+        """Fire the timers that are due at `now`, apply the command's queue operations in order, and return one result
+        for each.
 
         ``joins`` is called once for each Reserve, in order, and returns whether the op joins the transaction that it
         names.
@@ -202,15 +205,17 @@ class Queues:
         return answers
 
     def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
-        """Settle the records that are reserved for a producer's ended transaction. Time must already be advanced."""
+        """Acknowledge the queue records that a transaction consumed if it committed, or release them if it aborted. The
+        caller must already have fired the timers that are due at `now`.
+        """
         for queue_id in sorted(self.groups):
             if ops.end_transaction(self.groups[queue_id], producer_id, now, commit=commit):
                 self._note(queue_id)
         self._free()
 
     def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
-        """Prepare the queue groups for the deletion of the records before `wanted`, and return the allowed new log
-        start.
+        """Prepare the queue groups for retention to delete the log before the offset `wanted`, and return the offset up
+        to which it may actually be deleted.
 
         Records that were never leased are skipped, unless they are held outside the log. The result is never past a
         record that a queue needs and that is not held.
@@ -264,7 +269,7 @@ class Queues:
         return sorted(found)
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
-        """Restore the queue rows. ``records.state`` turns the errors that this raises into CorruptState."""
+        """Rebuild all queue groups from their stored rows. The caller reports any decoding error as CorruptState."""
         others: list[tuple[StateKind, bytes, bytes]] = []
         for kind, key, value in sorted(stored, key=lambda row: row[:2]):
             if kind is StateKind.QUEUE_GROUP:
@@ -398,8 +403,8 @@ class Queues:
             yield from _first_not_held(offsets, below, most, self.held)
 
     def _first_idle(self, group: QueueGroup) -> int:
-        """Return the first ready or waiting offset without a copy outside the log, or else the next offset to
-        enqueue.
+        """Return the lowest offset that a group must still read from the log to deliver it. Delayed, in-flight and
+        dead-lettered records do not count, nor do records with a copy outside the log.
         """
         lowest = [
             offset

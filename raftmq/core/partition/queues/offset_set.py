@@ -46,7 +46,8 @@ class OffsetSet:
     __hash__ = None  # type: ignore[assignment]
 
     def runs(self, first: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield [first, after) for each run of consecutive offsets, from the page of `first` on.
+        """Yield the set as half-open ranges of consecutive offsets, starting with the bitmap page that contains
+        `first`.
 
         Runs end at page bounds.
         """
@@ -115,7 +116,7 @@ class OffsetSet:
         return taken
 
     def part(self, first: int, width: int) -> int:
-        """Return the bitmap of the offsets in [first, first + width), which must lie within one page."""
+        """Return a bitmap of which offsets in [first, first + width) are in the set. The range must not span pages."""
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
 
     def page(self, number: int) -> int:
@@ -194,7 +195,9 @@ def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
-    """Yield the (page, bits) pairs that make up [first, after)."""
+    """Split the offset range [first, after) into one (page number, bitmask) pair for each bitmap page that it
+    covers.
+    """
     while first < after:
         number = first >> SHIFT
         end = min(after, (number + 1) << SHIFT)

@@ -111,7 +111,9 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
-    """Take up to `count` records to deliver: the next ready ones, each followed by due records of the same key."""
+    """Take up to `count` records to deliver from a group that is ordered by key. Each ready record is followed by the
+    next deliverable records of its key, up to `run_max` records per key.
+    """
     taken, records = array("Q"), group.records
     while len(taken) < count and group.ready:
         taken += _take(group, 1, len(taken))
@@ -143,7 +145,8 @@ def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
 
 
 def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
-    """Expire the overdue records among the ready `offsets`, and return the rest.
+    """Remove the records that are past their expiry time from `offsets`, which are about to be delivered. They are
+    discarded or dead-lettered, and the rest is returned.
 
     This is needed because more records may be overdue than one entry expires.
     """
@@ -214,7 +217,9 @@ def _overtakes(group: QueueGroup, offset: int) -> bool:
 
 
 def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
-    """Finish an acknowledgement: reset the circuit breaker and remember the processed key."""
+    """Handle an acknowledged record: reset the circuit breaker, and remember the record's idempotency key, if any.
+    Return ALREADY_PROCESSED if that key was seen before.
+    """
     group.breaker.succeeded()
     if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
         return Status.ALREADY_PROCESSED
@@ -251,7 +256,9 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
 
 
 def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
-    """Move records from their lease into one that ends with a producer's transaction."""
+    """Acknowledge records in a producer's transaction, by moving them to a lease that lasts until it commits
+    or aborts.
+    """
     if op.lease not in group.leases.moved:
         return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
     statuses: list[Status] = []
@@ -341,7 +348,7 @@ def _end(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> S
 
 
 def expire(group: QueueGroup, now: Now, most: int) -> int:
-    """End expired leases, up to about `most` records, and return the number of records affected.
+    """Requeue or fail the records of leases that have timed out, up to about `most` records, and return how many.
 
     Each record counts as delivered once, and as failed if the settings say so.
     """
@@ -370,7 +377,9 @@ def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extende
 
 
 def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
-    """Give individual leased records their own deadline. A deadline in the past takes effect with the next entry."""
+    """Change the lease deadline of individual records, splitting each off into a lease of its own. If the deadline has
+    already passed, that lease expires with the next log entry.
+    """
     leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
         lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
@@ -473,7 +482,8 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
 
 
 def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
-    """Return whether a sweep must be limited to records that the queue group has already enqueued.
+    """Return whether a bulk removal for this `cause` must stop at the records that the group has enqueued, instead of
+    also skipping the offsets that it has not read from the log yet.
 
     An unseen offset cannot be parked, because it may hold no message, and it cannot expire, because it may be
     scheduled.

@@ -65,7 +65,9 @@ class Column:
 
 
 class Records:
-    """The attributes of a group's records, in columns. Each row on disk holds one page of every column."""
+    """The per-record attributes of a queue group, such as key hash, delivery time and expiry time, with one sparse
+    array per attribute. Each row on disk holds all attributes for one range of offsets (a page).
+    """
 
     def __init__(self) -> None:
         self.keys = Column("Q")
@@ -149,7 +151,9 @@ class ParkedRecord:
 
 @lru_cache(16)
 def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
-    """Encode a parked row. It is cached because thousands of records that are parked together have the same row."""
+    """Encode the storage row of a dead letter. The result is cached, because thousands of records that are
+    dead-lettered together have identical rows.
+    """
     row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
     return row.SerializeToString()
 
@@ -286,7 +290,9 @@ class ProcessedKeys:
         return queues_pb2.QueueProcessedRow(key=key, offset=known.offset, wall_ms=known.wall_ms).SerializeToString()
 
     def restore(self, number: int, value: bytes) -> None:
-        """Restore a row. Rows must arrive in order of number. Raises ValueError or DecodeError."""
+        """Load one processed idempotency key from its stored row. Call this in order of the sequence number, `number`.
+        Raises ValueError or DecodeError.
+        """
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
             raise ValueError(

@@ -109,8 +109,8 @@ class QueueSettings:
 
     @property
     def needs_sweeps(self) -> bool:
-        """Whether these settings use features, such as a delivery limit or dead-lettering on expiry, that only nodes
-        with the ``commands.Sweep`` command support.
+        """Whether these settings use a feature that older releases lack, such as a delivery limit or dead-lettering on
+        expiry. These features were added together with the ``commands.Sweep`` command.
         """
         return any(
             (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
@@ -118,7 +118,7 @@ class QueueSettings:
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """A sort key under which newer settings compare as greater."""
+        """A sort key that tells which of two versions of a group's settings is newer: the newer one is greater."""
         return self.version, self.drain_parts, self.rules
 
     def backoff_ms(self, failures: int, salt: int) -> int:

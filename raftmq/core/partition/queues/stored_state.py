@@ -155,7 +155,9 @@ def _encode_open(group: QueueGroup, page: int) -> bytes | None:
 
 
 def _known_counters(counters: list[int]) -> list[int]:
-    """Drop trailing counters that are 0, because older nodes do not know them."""
+    """Omit the most recently added counters from a stored group while they are 0, so that older releases can
+    read it.
+    """
     for counter in (QueueCounter.PURGED, QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):
         if counters[counter]:
             return counters[: counter + 1]

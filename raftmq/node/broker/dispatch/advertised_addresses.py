@@ -19,7 +19,9 @@ Serve = Callable[[bytes, Context], Awaitable[bytes]]
 
 
 def with_addresses(method: str, serve: Serve, address_of: AddressOf) -> Serve:
-    """Wrap `serve` if the responses of `method` list nodes. A node without the listener keeps its default address."""
+    """Wrap the handler `serve` so that its responses give each node's address on the listener that the client used. A
+    node without that listener keeps its default address. Methods that list no nodes are not wrapped.
+    """
     if method not in (rpc.GET_METADATA.name, rpc.DESCRIBE_CLUSTER.name):
         return serve
 

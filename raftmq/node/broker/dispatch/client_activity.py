@@ -123,8 +123,8 @@ class ClientActivity:
         return source
 
     def end(self, source: Source | None) -> None:
-        """Record that a consuming request has finished. Its topic and group are forgotten if no request for them is in
-        flight and none has ever returned a response.
+        """Record that a request which consumes from the topic and group `source` has finished. Stop tracking that
+        source if it has no other request in flight and has never had a successful response.
         """
         if source is not None:
             use = self._sources[source]

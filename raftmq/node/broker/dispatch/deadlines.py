@@ -48,7 +48,7 @@ class CallContext:
     def starting(
         cls, work_ms: int, caller: Caller, *, forwarded: bool = False, wait_for_leader: bool = True
     ) -> CallContext:
-        """Return the context of a call that begins now and may work for `work_ms`."""
+        """Create the context of a new call whose deadline is `work_ms` from now."""
         return cls(asyncio.get_running_loop().time() + work_ms / 1000, caller, forwarded, wait_for_leader)
 
     @property

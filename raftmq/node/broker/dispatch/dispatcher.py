@@ -158,7 +158,9 @@ class CallDispatcher:
         context: CallContext,
         retry: LeaderRetry | None = None,
     ) -> Answer:
-        """Get the response to `request`, retrying while its leader moves. Sub-requests may share a `retry`."""
+        """Handle or forward `request`, and retry if the leader changes. The sub-requests of a fan-out may share one
+        retry budget, `retry`.
+        """
         while True:
             if responders is None:
                 return await self._handle(method, request, context)
@@ -294,7 +296,7 @@ class CallDispatcher:
         return self._admission.trusts(name, caller)
 
     def check(self, name: str, request: Message | None, caller: Caller) -> None:
-        """Raise an error unless `caller` is authorized for this request, which is served without a dispatched call."""
+        """Authorize `caller` for the method `name` without calling it. Raises an error if the call would be denied."""
         if self._admission.check is not None:
             self._admission.check(name, request, caller)
 
@@ -420,8 +422,8 @@ class CallDispatcher:
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Try to start handling `request` on this node without the cost of an asyncio task. When the work is done,
-        `settle` is called with a function that builds the response.
+        """Try the fast path for a request that this node handles as the leader, which avoids creating an asyncio task.
+        On completion, the callback `settle` receives a function that builds the response.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """

@@ -27,7 +27,7 @@ Answers = Sequence[tuple[Request, Response | RaftmqError]]
 
 
 def never(_answer: object) -> bool:
-    """Return False, so that a fan-out waits for every response."""
+    """The default stop condition of a fan-out. It always returns False, so that every response is awaited."""
     return False
 
 

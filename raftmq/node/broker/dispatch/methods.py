@@ -76,7 +76,7 @@ class SubRequest:
 
 @frozen
 class FanOut:
-    """A routing decision that splits a request across several leaders and merges their responses; see ``fan_out``."""
+    """A routing decision that splits a request into sub-requests for several leaders, and merges their responses."""
 
     requests: Sequence[SubRequest]
     merge: MergeAnswers

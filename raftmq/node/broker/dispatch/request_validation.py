@@ -29,7 +29,9 @@ def expect_set(request: Any, *fields: str) -> None:
 
 
 def expect_named(request: Any, **things: str) -> None:
-    """Require non-empty fields. Each keyword maps a field to the kind of thing it names, such as "topic"."""
+    """Raise InvalidArgument if a required request field is empty. Each keyword is a field name, and its value is the
+    noun for the error message, such as "topic".
+    """
     for field, thing in things.items():
         if not getattr(request, field):
             raise InvalidArgument(f"no {thing} was specified", field=field)

@@ -46,7 +46,7 @@ class Stream:
         check_caller: CheckCaller = _no_check,
         activity: ClientActivity | None = None,
     ) -> None:
-        """Create a stream.
+        """Wrap the request iterator and `send` function of one streaming call by `caller`.
 
         `address` is the client's host without the port, and `activity` has its connection's statistics.
         """

@@ -49,7 +49,7 @@ def _split(text: str) -> tuple[str, str]:
 
 
 def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
-    """Add a partition to the tally `counted`, and list it as an example unless there are enough examples already."""
+    """Count one more affected partition for an alert, and list it by name if it is among the first few."""
     counted.count += 1
     counted.internal += is_own(topic)
     if len(counted.examples) < EXAMPLES:

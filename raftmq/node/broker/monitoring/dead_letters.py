@@ -189,7 +189,9 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
 async def _letters(
     leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
 ) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
-    """Yield the dead letters that match `wanted` in chunks, each with the group's state at that moment."""
+    """Scan a queue group's dead letters from the offset `first`, in chunks. For each chunk, yield the group's current
+    state and the dead letters that match the filter `wanted`.
+    """
     reason = wanted.reason if wanted.HasField("reason") else None
     error, part = wanted.error if wanted.HasField("error") else None, wanted.error_contains
     after_ms, before_ms = timestamp_ms(wanted, "parked_after") or 0, timestamp_ms(wanted, "parked_before")

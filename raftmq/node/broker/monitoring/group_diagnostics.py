@@ -15,7 +15,7 @@ BEHIND_MS = 10_000
 PARTITIONS_SHOWN = 5
 SOURCES_SHOWN = 3
 HELD_LONG_MS = 60_000
-"""A message that is unacknowledged for this long is mentioned. That is no fault, because some work takes longer."""
+"""A message that is unacknowledged for this long is mentioned. That is not a fault, because some work takes longer."""
 
 
 # -- consumer groups ---------------------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
 
 
 def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
-    """Return whether a partition's consumer is stuck.
+    """Return whether a partition's consumer is stuck, meaning that it lags and has not committed for a long time.
 
     `lag_ms` is the age of the oldest unread record, and `silence_ms` the time since the last commit, or None if there
     was none.

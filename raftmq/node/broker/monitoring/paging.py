@@ -1,4 +1,4 @@
-"""Sorting and pagination of activity lists."""
+"""Sorts and paginates the API's lists of topics, consumer groups, queues and connections."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
 def page(
     request: ActivityRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
 ) -> list[Row]:
-    """Sort `rows` and return the requested page. `name` and `busiest` are the sort keys for each ``ActivityOrder``."""
+    """Sort `rows` in the order that the request asks for, and return the requested page. `name` and `busiest` are the
+    key functions for sorting by name and by activity.
+    """
     ordered = sorted(rows, key=name)
     if request.sort_by:
         return by_column(request, ordered)

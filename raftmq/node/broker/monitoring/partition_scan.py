@@ -61,7 +61,9 @@ class Scan:
         return response
 
     async def _step(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
-        """Return the matching records in offset order and the number scanned, or None if time has run out."""
+        """Search the offsets in [offset, end). Return the matching records and the number of records scanned, or None
+        if the deadline has passed.
+        """
         found: list[monitoring_pb2.FoundRecord] = []
         searched = 0
         while offset < end:
@@ -121,7 +123,9 @@ def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
 
 
 def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
-    """Keep only the first `kept` matches of `scan`, and mark the offsets of the other matches as not yet searched."""
+    """Truncate a scan result to its first `kept` matches, and move its resume position back so that the next page finds
+    the dropped matches again.
+    """
     if len(scan.records) > kept:
         if oldest_first:
             scan.rest.first = scan.records[kept].record.offset

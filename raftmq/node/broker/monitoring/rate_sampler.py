@@ -67,7 +67,7 @@ class Rates:
 
 
 class _QueueReading(NamedTuple):
-    """The state of one queue group in one partition, as far as a sample needs it."""
+    """The depth and counters of one queue group in one partition, read for the periodic activity statistics."""
 
     key: tuple[int, int]
     topic: str
@@ -260,7 +260,9 @@ class Activity:
         return found
 
     def groups(self, sees: Sees = everything) -> list[monitoring_pb2.GroupActivity]:
-        """Return the consumer groups that this node coordinates, counting only the topics that `sees` allows."""
+        """Return the members, lag and progress of the consumer groups that this node coordinates. Lag counts only in
+        the topics that the caller may see, according to the predicate `sees`.
+        """
         lags: defaultdict[str, dict[tuple[str, int], Lag]] = defaultdict(dict)
         for name, topic, partition, lag in self._lags():
             if sees(Resource.TOPIC, topic):
@@ -405,7 +407,7 @@ def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActiv
 def progress(
     group: ConsumerGroup, lags: Mapping[tuple[str, int], Lag], image: MetadataImage, now_ms: int
 ) -> monitoring_pb2.GroupProgress.ValueType:
-    """Classify a consumer group's progress from its `lags` by topic and partition."""
+    """Classify a consumer group as keeping up, slow, stuck, idle or abandoned, from its lag in each partition."""
     if group.offsets and not lags:
         return monitoring_pb2.GROUP_PROGRESS_UNSPECIFIED
     behind = {key: lag for key, lag in lags.items() if lag.records and key[0] in image.topics}
@@ -448,7 +450,8 @@ def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, t
 
 
 def quantile(spread: Spread, before: Sequence[int], share: float) -> float:
-    """Return the `share` quantile of the observations made since `before`, or NaN if there were none.
+    """Return a quantile (`share`, from 0 to 1) of the values that a histogram has gained since it had the bucket counts
+    `before`, or NaN if it has gained none.
 
     Values are interpolated linearly within a bucket.
     """

@@ -96,7 +96,9 @@ class SearchMethods:
     async def _ranges(
         self, request: Search, bounds: dict[int, broker_pb2.PartitionOffsets], context: CallContext
     ) -> list[Range]:
-        """Return the offset ranges to search, clamped to `bounds`."""
+        """Return the offset range to search in each partition: the part of its log (`bounds`) that the request's
+        offsets or times select.
+        """
         ranges = {
             number: Range(partition=number, first=part.log_start_offset, end=_end(part))
             for number, part in bounds.items()

@@ -150,8 +150,8 @@ def _ops(entry: LogEntry) -> Iterator[QueueOp]:
 async def scan(
     copies: LogCopies, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
 ) -> bool:
-    """Pass the log entries from index `first` on to `trace`, for at most `SCAN_S`. Return whether the end was
-    reached.
+    """Read a partition's log from index `first`, and let `trace` collect the events of its record from the entries.
+    Stop after `SCAN_S` seconds, and return whether the end of the log was reached.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + SCAN_S

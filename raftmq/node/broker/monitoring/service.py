@@ -433,7 +433,9 @@ class MonitoringService:
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
-        """Return the diagnosis of an open transaction that blocks consumers at `positions`, or else `state`."""
+        """If a long-running transaction blocks consumers at `positions`, return a diagnosis that explains it. Otherwise
+        return the existing diagnosis, `state`.
+        """
         holding = await find_holding(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 

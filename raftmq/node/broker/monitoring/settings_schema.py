@@ -1,4 +1,4 @@
-"""DescribeSettings: exposes the declarations in ``raftmq.settings``, so that user interfaces can build forms."""
+"""Serves DescribeSettings, which describes each configurable setting so that user interfaces can build forms."""
 
 from __future__ import annotations
 

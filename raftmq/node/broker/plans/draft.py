@@ -63,7 +63,7 @@ class PlanContext:
         return response
 
     async def validate(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Make the call with ``validate_only`` set, and clear that field again."""
+        """Dry-run an API call, by setting ``validate_only`` in `request` for the duration of the call."""
         flagged: Any = request
         flagged.validate_only = True
         response = await self.read(method, request)
@@ -150,7 +150,7 @@ def parsed(schema: Schema[Any], words: Sequence[str]) -> dict[str, Value]:
 
 
 def setting_lines(schema: Schema[Any], values: dict[str, Value], before: object | None = None) -> list[str]:
-    """Return one line for each of `values`, with the old value if `before` is given."""
+    """Format settings for a preview, one per line, as "name: value" or, given `before`, as "name: old → new"."""
 
     def text(name: str, value: Value) -> str:
         return schema[name].text(value) or "none"

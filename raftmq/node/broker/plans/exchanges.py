@@ -85,7 +85,9 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
 
 
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
-    """Return the equivalent command line, or "" for a binding with a label, which the command cannot name."""
+    """Return the CLI command that does the same bind or unbind, or "" if the binding has a label, for which the CLI has
+    no option.
+    """
     binding = request.binding
     return (
         ""

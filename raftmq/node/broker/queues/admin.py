@@ -355,7 +355,9 @@ class QueueAdminMethods:
         return self._groups.group(request.topic, request.group)
 
     async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
-        """Return the partition, queue group and group leader for a request that names one partition."""
+        """Return the partition and the queue group that a request names, and the leader's handle on that
+        group there.
+        """
         topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition
         partition, record = self._view.partition(topic, number), self._known_group(request)
@@ -388,7 +390,7 @@ def _split(
     merge: MergeAnswers,
     until: Callable[[Any], bool] = never,
 ) -> Responders:
-    """Split `request` into one per partition, each naming its partition in `partitions` or `partition`."""
+    """Route a queue request to the leaders of `partitions`, with one copy of the request for each partition."""
     has_list = _has_list(request)
     if has_list:
         del request.partitions[:]

@@ -83,7 +83,7 @@ class DeadLetter:
 
 
 class Copies:
-    """Builds and routes the dead-letter copies of one queue group. `router` reflects the current exchanges."""
+    """Builds the copies of one queue group's dead letters, and routes them to its dead-letter topic or exchange."""
 
     def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router, seals: Seals) -> None:
         self._topic = topic.name
@@ -93,7 +93,7 @@ class Copies:
         self._seals = seals
 
     def targets(self, letter: DeadLetter) -> tuple[str, ...]:
-        """Return the topics that get a copy, at least one.
+        """Return the topics to which a dead letter must be copied. There is always at least one.
 
         Raises UnknownExchange, Unroutable, InvalidArgument if the routing key is not text, or PreconditionFailed if the
         route is a cycle or reaches an SNS filter.
@@ -156,7 +156,7 @@ class Copies:
     def requests(
         self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
     ) -> list[broker_pb2.ProduceRequest]:
-        """Return the produce requests that append copies of the dead letters in `run` to the topic `name`.
+        """Return the produce requests that append copies of a list of dead letters (`run`) to the topic `name`.
 
         Several copies are sent as batches.
         """
@@ -258,7 +258,7 @@ class Copies:
 
 
 def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
-    """Build a batch like ``make_batch``, from records that are known to be within all limits."""
+    """Build a record batch from dead-letter copies, without validating them: they are known to be within all limits."""
     header = types_pb2.BatchHeader(
         count=len(copies),
         first_timestamp_ms=copies[0].timestamp_ms,

@@ -90,7 +90,9 @@ class DeadLetters:
                 tasks.create_task(self._copy_all(partition, queue), name=f"dead-letters-{queue}")
 
     async def _copy_all(self, partition: GroupId, queue: QueueId) -> None:
-        """Copy until nothing is left or this node no longer leads the partition."""
+        """Keep copying a queue group's dead letters to their dead-letter topics, and retry failures, until none are
+        left or this node no longer leads the partition.
+        """
         loop, woken = asyncio.get_running_loop(), self._woken[partition, queue]
         stuck, stuck_since = OffsetSet(), None
         try:
@@ -135,7 +137,7 @@ class DeadLetters:
     async def _copy_batch(
         self, topic: TopicRecord, partition: PartitionRecord, group: QueueGroupRecord, stuck: OffsetSet
     ) -> bool:
-        """Copy one batch and return whether more remain."""
+        """Copy the next batch of dead letters to their dead-letter topics, and return whether more remain."""
         leader = await self._view.queues.group(partition.group, group)
         found, following = await leader.peek(PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
         letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
@@ -246,7 +248,8 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """Group batches of dead letters (`runs`) into lists of at most `most` batches, keeping their order.
+    """Group batches of dead letters (`runs`) into rounds of at most `most` batches that can be sent concurrently,
+    keeping their order.
 
     With `by_key`, runs yielded together share no key.
     """

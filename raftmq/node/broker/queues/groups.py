@@ -46,7 +46,7 @@ class QueueGroupMethods:
         return found
 
     def expect_sweeps(self) -> None:
-        """Raise ClusterTooOld unless all nodes support purging and per-message leases."""
+        """Raise ClusterTooOld unless the cluster version supports purging queues and per-message lease deadlines."""
         self._view.expect_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:

@@ -79,13 +79,13 @@ def partition_of(token: bytes, position: int, field: str = "tokens") -> Partitio
 
 
 def unpack_token(token: bytes) -> DeliveryToken:
-    """Decode a token that ``partition_of`` has validated."""
+    """Decode a delivery token into its lease id, offset and lease secret. The token must already be validated."""
     _, _, lease, offset, secret = _TOKEN.unpack(token)
     return DeliveryToken(lease, offset, secret)
 
 
 def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
-    """Decode many tokens like ``unpack_token``, without a Python function call for each."""
+    """Decode many validated delivery tokens at once, without the cost of a Python function call for each."""
     return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
 
 
@@ -361,8 +361,8 @@ _background: set[asyncio.Task[None]] = set()
 
 
 def in_background(work: Callable[[], Awaitable[object]]) -> None:
-    """Run `work` in the background and ignore its errors, because a timeout will have the same effect later if it
-    fails.
+    """Run `work`, such as releasing leases, in a background task and ignore its errors. It is only an optimization,
+    because a timeout has the same effect later.
     """
 
     async def attempt() -> None:

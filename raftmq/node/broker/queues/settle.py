@@ -161,7 +161,9 @@ class SettleMethods:
             return await group.reserve(replace(reserve, enlistment=enlistment, timeout_ms=context.within(LIMIT_MS)))
 
     def _merge(self, answers: Answers[SubRequest, Any]) -> Any:
-        """Merge the responses, translating positions back to those of the original request."""
+        """Merge the per-partition responses to a request such as Ack into one. Each token's index is translated back to
+        its index in the original request.
+        """
         answers = partial(answers)
         merged = _RESPONSES[type(answers[0][0].request)](header=self._view.header())
         failures: list[tuple[int, Any]] = []

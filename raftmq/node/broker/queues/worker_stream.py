@@ -137,7 +137,7 @@ class _Worker:
         task.add_done_callback(lambda done: self._published.pop(done, None))
 
     async def settled(self) -> None:
-        """Return when every request in flight has its result."""
+        """Wait until all of the stream's in-flight requests, such as acknowledgements and publishes, have finished."""
         in_flight = {*self._settling, *self._published}
         try:
             if in_flight:
@@ -147,7 +147,9 @@ class _Worker:
             raise
 
     def leave(self) -> None:
-        """Cancel the publishes that wait for capacity, because the client has gone."""
+        """Cancel the stream's publish requests that are still waiting for capacity, because the client has
+        disconnected.
+        """
         for task in self._published:
             task.cancel()
 

@@ -1,4 +1,4 @@
-"""ACL dry run, which records the calls that ``permissions:`` would deny if it were enabled.
+"""ACL dry run, which records the calls that would be denied if ACLs (``permissions:`` in cluster.yml) were enforced.
 
 It runs on a node that requires client certificates but has no ACLs yet.
 

@@ -118,8 +118,8 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
 
 
 def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
-    """Build the rule that a request needs DELETE permission on the topic, except when `unless` finds that it removes no
-    records.
+    """Build the requirement that a request has DELETE permission on its topic. The predicate `unless` waives it for
+    requests that remove no records.
     """
     return Need(DELETE, TOPIC, field, UnknownTopic, unless, "this request would remove records")
 
@@ -129,8 +129,8 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
 
 
 def _binding(*needs: Need) -> tuple[Need, ...]:
-    """Return the permissions `needs` with an exemption: they are not required of a caller whose ACL rules of type
-    BINDING allow both the source and the destination of the binding.
+    """Return the required permissions `needs`, waived for a caller that has BINDING ACL rules for both the source and
+    the destination of the binding.
     """
     return tuple(replace(need, unless=binding_permissions.may_bind) for need in needs)
 
@@ -356,8 +356,8 @@ class Authorizer:
         *,
         audit: AuditLog | None = None,
     ) -> None:
-        """Create the authorizer. `owners` ties producer ids to users; without it, no id has an owner. `image` returns
-        the current metadata.
+        """Create an authorizer that enforces `permissions`. `owners` records which user owns each producer id; without
+        it, ownership is not checked. `image` returns the current cluster metadata.
         """
         self.permissions = permissions
         self._image = image
@@ -407,8 +407,8 @@ class Authorizer:
             self._owners.check(caller, producer_id, field)
 
     async def own(self, caller: Caller, producer_id: int) -> int:
-        """Make `caller` the owner of a newly allocated producer id, or of a range that starts with it, and return the
-        id that the client must use.
+        """Register `caller` as the owner of a newly allocated producer id or range of ids, so that other users cannot
+        use it. Return the id that the client must use.
         """
         return (
             producer_id
@@ -480,7 +480,8 @@ class Authorizer:
     # -- responses ---------------------------------------------------------------------------------------------------
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
-        """Await `answer`, the response to `request`, and remove the rows that `caller` may not describe.
+        """Await the response to `request`, and filter out the topics, groups and other resources that `caller` has no
+        permission to see.
 
         Raises PermissionDenied if the permission is revoked during the wait.
         """

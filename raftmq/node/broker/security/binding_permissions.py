@@ -33,8 +33,8 @@ def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a DeleteExchange request is allowed with respect to the bindings from other exchanges to the
-    deleted one.
+    """Return whether the caller may remove the bindings from other exchanges that a DeleteExchange request would delete
+    along with the exchange.
 
     A request that is not forced removes no such bindings, so it always passes. For a forced request, the caller must be
     allowed to alter every exchange in the same virtual host, because any of those can be bound to the deleted one.

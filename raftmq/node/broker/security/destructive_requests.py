@@ -61,9 +61,7 @@ def _limits(settings: TopicSettings) -> tuple[float, ...]:
 
 
 def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
-    """Return whether the backlog limit `wanted` can drop records or messages that the current limit, `present`,
-    keeps.
-    """
+    """Return whether changing a backlog limit from `present` to `wanted` could drop records that are now kept."""
     if not wanted or wanted.holds_back:
         return False
     before = NO_LIMIT if present.holds_back else present
@@ -102,15 +100,15 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
 
 
 def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether messages that a queue group skips stay in the log, because no group of the topic deletes
-    records.
+    """Return whether a request can skip a queue group's messages without deleting records. That is so if all queue
+    groups of the topic leave finished messages in the log.
     """
     return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
 
 
 def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a consumer group's offsets can be reset or deleted without queue retention deleting records as a
-    result.
+    """Return whether resetting or deleting a consumer group's offsets cannot delete records. That is so unless a queue
+    group uses ``all_groups`` retention, which deletes records once all groups have read them.
     """
     return all(group.settings.retention != "all_groups" for group in _groups(image, request.topic.topic))
 

@@ -170,7 +170,7 @@ class Quotas:
             self._charge(client, "produce_bytes_per_s", size)
 
     def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
-        """Return the name of the exceeded quota that takes longest to recover, and that time in seconds."""
+        """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0
@@ -213,8 +213,8 @@ class Quotas:
 
 
 class Allowance:
-    """Tracks the quota and memory use of a stream that rejects requests over a limit, instead of making them wait; see
-    ``StreamHandler.refuses``.
+    """Accounts for the client quota and the memory that one stream's in-flight requests use. It is for streams that
+    reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
     """
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
@@ -258,7 +258,7 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
 
 
 def client_at(host: str) -> str:
-    """Return the name that ``client_of`` gives an unnamed client at `host`, so that all listeners share its quota."""
+    """Return the name ("@" and the host) under which quotas apply to a client without a client id, on any listener."""
     return f"@{peer_host(host)}"
 
 

@@ -45,7 +45,9 @@ def retelling(settle: Respond, sees: Sees) -> Respond:
 
 
 def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
-    """Redact the errors in a Publish response, whose appends were made as the cluster and not as the publisher."""
+    """Remove the names of groups that the publisher may not see from the queue-full errors in a Publish response. The
+    appends ran with the cluster's own permissions, so their errors were not redacted.
+    """
     for result in response.results:
         parts: tuple[Any, ...] = (result, *result.partitions)
         for part in parts:
