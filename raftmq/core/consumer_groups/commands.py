@@ -245,7 +245,7 @@ def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
         case "changes":
             return Changes(tuple((change.group, _from_proto(change)) for change in message.changes.changes))
         case _:
-            raise ValueError("the command is empty")
+            raise ValueError("a consumer group command has no content")
 
 
 _CLASSES: dict[str, type[Change]] = {
@@ -296,12 +296,12 @@ def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
 def _from_proto(message: groups_pb2.GroupChange) -> Change:
     name = message.WhichOneof("change")
     if name is None:
-        raise ValueError("a change in the command is empty")
+        raise ValueError("a consumer group command contains a change without content")
     content = getattr(message, name)
     match name:
         case "join":
             if not content.member_id or not content.topics:
-                raise ValueError("a member needs an id and at least one topic")
+                raise ValueError("a joining group member must have an id and subscribe to at least one topic")
             member = from_message(Member, content, joined_epoch=0)
             assignor = Assignor(content.assignor) if content.assignor else None
             return Join(member, assignor, facts_from_proto(content.facts))

@@ -438,7 +438,9 @@ class ConsumerGroup:
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
             raise PreconditionFailed(
-                f"group {self.name} cannot be expired because it has been active again", field="group"
+                f"group {self.name} cannot be expired because a member has joined or offsets were committed "
+                "since it became idle",
+                field="group",
             )
 
     @property

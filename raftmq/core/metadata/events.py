@@ -325,7 +325,7 @@ def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
 def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
     name = event.WhichOneof("event")
     if name is None:
-        raise PoisonEntry("a metadata event is empty")
+        raise PoisonEntry("an event in the metadata log has no content")
     cls, message = _CLASSES[name], getattr(event, name)
     others = {}
     if cls in _SETTINGS:

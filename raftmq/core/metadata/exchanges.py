@@ -322,7 +322,7 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
         )
     if len(image.exchanges) >= EXCHANGES_MAX:
         raise PreconditionFailed(
-            f"the cluster has reached its limit with {len(image.exchanges)} exchanges: delete some", field="name"
+            f"the cluster has {len(image.exchanges)} exchanges and allows no more: delete some", field="name"
         )
     return [wanted]
 
@@ -375,7 +375,7 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
         return []
     if len(known.bindings) >= BINDINGS_MAX:
         raise PreconditionFailed(
-            f"exchange {exchange} has reached its limit with {len(known.bindings)} bindings: bind another exchange to "
+            f"exchange {exchange} has {len(known.bindings)} bindings and allows no more: bind another exchange to "
             "it, and add further bindings to that one",
             field="binding",
         )

@@ -219,8 +219,8 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
     raised_to(needed, image, members)  # raises an error if a member does not understand the version
     if image.cluster_version != NEW_CLUSTER:
         raise ClusterTooOld(
-            f"this needs cluster version {needed}. The cluster stays at {image.cluster_version} for now, so that its "
-            "nodes can still be downgraded; 'raftmq cluster upgrade' raises it",
+            f"this feature needs cluster version {needed}. The cluster stays at {image.cluster_version} for "
+            "now, so that its nodes can still be downgraded; 'raftmq cluster upgrade' raises it",
             metadata={"needed_version": str(needed), "cluster_version": str(image.cluster_version)},
         )
     return [ClusterVersionRaised(common(image, members)), *decided]
@@ -249,12 +249,15 @@ def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) 
     if too_old:
         nodes = ", ".join(map(str, too_old))
         raise ClusterTooOld(
-            f"this needs cluster version {version}, which node {nodes} does not understand: upgrade it first",
+            f"this feature needs cluster version {version}, which node {nodes} does not support: upgrade it first",
             metadata={"nodes": nodes, "needed_version": str(version), "cluster_version": str(image.cluster_version)},
         )
     if unheard := _unheard(image, members):
         nodes = ", ".join(map(str, unheard))
-        raise NotReady(f"this needs cluster version {version}, and node {nodes} has yet to register: try again")
+        raise NotReady(
+            f"this feature needs cluster version {version}, but node {nodes} has yet to register and report "
+            "which versions it supports: try again"
+        )
     return [ClusterVersionRaised(version)]
 
 

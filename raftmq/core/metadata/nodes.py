@@ -62,7 +62,7 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
     if event.boot_count < known.boot_count:
         raise PreconditionFailed(
             f"node {event.id.node} has started {known.boot_count} times, but its disk records only "
-            f"{event.boot_count}: the data directory is an older copy",
+            f"{event.boot_count}: its data directory is an older copy, such as a restored backup",
             field="boot",
         )
     # Replaying the event shows whether anything changes. A comparison of fields would have to be extended with each new
@@ -73,10 +73,14 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
 def _check_parent(image: MetadataImage, event: NodeRegistered) -> None:
     parent = image.nodes.get(event.parent)
     if parent is None and not image.has_removed(event.parent):
-        raise NotReady(f"node {event.parent} must register before its additional process {event.id.node}")
+        raise NotReady(
+            f"node {event.parent} must register before node {event.id.node}, an additional process on its host, "
+            "can register"
+        )
     if parent is None or parent.parent:
         raise PreconditionFailed(
-            f"node {event.parent} must be a host of this cluster before node {event.id.node} can join as its process",
+            f"node {event.parent} must be the main node of a host in this cluster before node {event.id.node} "
+            "can join as an additional process on that host",
             field="parent",
         )
 

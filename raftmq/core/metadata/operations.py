@@ -104,7 +104,8 @@ def add_node(
         raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
     if known is not None and (parent := image.nodes.get(known.parent)) is not None and parent.leaving:
         raise PreconditionFailed(
-            f"node {node} is a process of node {known.parent}, which is drained and must be added first",
+            f"node {node} is an additional process on the host of node {known.parent}, which is drained and must "
+            "be added first",
             field="node_id",
         )
     if answered in image.removed:
@@ -510,7 +511,9 @@ def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
         overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
         if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
-                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}", field="node_id"
+                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}: wait "
+                "until it has ended",
+                field="node_id",
             )
 
 
@@ -520,7 +523,7 @@ def _refuse_last(image: MetadataImage, node: NodeId) -> None:
     least = min(VOTERS_LEAST, len(hosts))
     if len(staying) < least:
         raise PreconditionFailed(
-            f"only {len(staying)} nodes would remain, but the controller needs {least}: add a node first",
+            f"only {len(staying)} nodes would remain, but the controller quorum needs {least}: add a node first",
             field="node_id",
         )
 

@@ -104,8 +104,8 @@ def place(
     if count_hosts(live) < replication_factor:
         fenced = sorted(node.id.node for node in nodes if node.fenced)
         raise NotEnoughReplicas(
-            f"{replication_factor} replicas need as many live nodes, but there are only {count_hosts(live)}"
-            + (f" (nodes {fenced} are fenced as down)" if fenced else "")
+            f"a replication factor of {replication_factor} needs that many live nodes, but there are only "
+            f"{count_hosts(live)}" + (f" (nodes {fenced} are fenced as down)" if fenced else "")
         )
     spread = _Spread(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]

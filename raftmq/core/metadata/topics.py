@@ -152,8 +152,7 @@ def create_topic(
         settings = replace(settings, retention_ms=policy.retention_ms)
     if len(image.topics) >= policy.topics_total_max:
         raise PreconditionFailed(
-            f"the cluster has reached its limit with {len(image.topics)} topics: delete some, or raise "
-            "limits.max_topics",
+            f"the cluster has {len(image.topics)} topics and allows no more: delete some, or raise limits.max_topics",
             field="name",
         )
     _check_total(image, partitions, policy)
@@ -266,8 +265,8 @@ def _add_partitions(
         return []
     if topic.settings.sqs_settings and (group := find(image, topic.topic_id, "sqs")) and group.settings.ordered_by_key:
         raise PreconditionFailed(
-            f"topic {topic.name} is an SQS FIFO queue: with more partitions, the records of other producers could "
-            "overtake earlier messages of their group",
+            f"topic {topic.name} is an SQS FIFO queue: adding partitions could break the order of messages "
+            "within a message group",
             field="partitions",
         )
     check_range(wanted, 1, policy.partitions_max, "partitions")

@@ -94,7 +94,8 @@ def require_existing(image: MetadataImage, broker_name: str) -> None:
     prefix = prefix_of(broker_name)
     if prefix and prefix not in image.virtual_hosts:
         raise InvalidArgument(
-            f"a name with '~' must begin with the prefix of a virtual host, but none has the prefix {prefix}",
+            f"a name with '~' must begin with the prefix of a virtual host, but no virtual host has the prefix "
+            f"{prefix}",
             field="name",
         )
 

@@ -223,7 +223,7 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return from_message(TrimCommand, message.trim)
         case "window":
             if not (message.window.count and message.window.age_ms):
-                raise ValueError("a deduplication window whose count or age is 0")
+                raise ValueError("a deduplication window whose maximum number of ids or maximum age is 0")
             return WindowCommand(from_message(Window, message.window))
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
@@ -239,7 +239,7 @@ def checked_compact_command(target: CompactCommand) -> CompactCommand:
     """Validate a log compaction command and return it. Raises ValueError if its offsets contradict each other."""
     offsets = [point.before for point in target.points]
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
-        raise ValueError(f"an invalid compaction target: {target}")
+        raise ValueError(f"a log compaction command with an invalid log index or inconsistent offsets: {target}")
     if offsets and not target.deletions_before < offsets[0] <= offsets[-1] <= target.before:
-        raise ValueError(f"a compaction target whose checkpoint offsets are out of range: {target}")
+        raise ValueError(f"a log compaction command whose tombstone checkpoint offsets are out of range: {target}")
     return target

@@ -291,7 +291,10 @@ def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log
     Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
     """
     if state is not None and epoch < state.epoch:
-        raise FencedProducer(f"producer {producer_id} has moved on to epoch {state.epoch}: the transaction has ended")
+        raise FencedProducer(
+            f"producer {producer_id} has moved on to epoch {state.epoch}, so its transaction in an older epoch "
+            "has ended"
+        )
     if state is None or epoch > state.epoch:
         if state is not None and state.transaction is not None:
             raise _not_ended(producer_id)

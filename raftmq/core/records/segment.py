@@ -98,7 +98,7 @@ class SegmentRow:
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
             raise CorruptSegment(
-                f"the records to remove from a compacted segment do not match its stored totals: {self}"
+                f"a compacted segment is corrupt: the records being removed do not match its stored totals: {self}"
             )
         return replace(self, records=records, size=size, digest=(self.digest + digest) % _MODULUS)
 

@@ -150,7 +150,7 @@ def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
         case "changes":
             return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
         case _:
-            raise ValueError("the command is empty")
+            raise ValueError("a transaction command has no content")
 
 
 def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
@@ -163,7 +163,7 @@ def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
 def _from_proto(message: transactions_pb2.TransactionChange) -> Change:
     name = message.WhichOneof("change")
     if name is None or not message.id:
-        raise ValueError("a change in the command is empty or has no transactional id")
+        raise ValueError("a transaction command contains a change without content or without a transactional id")
     content = getattr(message, name)
     if name == "enlist":
         partitions = tuple(key_from_proto(key) for key in content.partitions)

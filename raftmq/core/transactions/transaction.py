@@ -123,7 +123,7 @@ def take_over(
     if known is None:
         if expected is not None:
             raise FencedProducer(
-                "the transactional id has expired or never had this producer",
+                "the transactional id has expired, or was never assigned to this producer id",
                 field="producer_id",
                 metadata={ID_EXPIRED: "true"},
             )
@@ -187,7 +187,7 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
             if last.commit == asked.commit:
                 return known
             if last.commit:
-                raise PreconditionFailed("the transaction was committed", field="transaction")
+                raise PreconditionFailed("the transaction was committed, so it cannot be aborted", field="transaction")
             raise TransactionAborted("the transaction timed out or was aborted by another request", field="transaction")
         expect_user(known, asked.producer_id, asked.epoch)
         if known.state.is_ending:  # this one is empty, and the previous one is still notifying its participants

@@ -74,7 +74,9 @@ class Offsets:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         wanted = self._view.partitions(topic, request.partitions)
         if request.positions and len(request.positions) != len(request.partitions):
-            raise InvalidArgument("positions must be empty or have one entry for each partition", field="positions")
+            raise InvalidArgument(
+                "positions must be empty or have one offset for each requested partition", field="positions"
+            )
         timestamp_ms(request, "appended_at")
         positions = dict(zip(request.partitions, request.positions, strict=False))
 
@@ -163,7 +165,7 @@ class Producers:
         _check_producer_id(request.producer_id)
         if request.producer_epoch >= PRODUCER_EPOCH_MAX:
             raise PreconditionFailed(
-                "this producer id has no epochs left: request a new producer id", field="producer_epoch"
+                "this producer id has reached the maximum epoch: request a new producer id", field="producer_epoch"
             )
         return broker_pb2.InitProducerResponse(
             header=self._view.controller_header(),

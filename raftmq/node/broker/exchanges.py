@@ -402,7 +402,8 @@ class ExchangeService:
         exchange = image.exchanges.get(name)
         if exchange is None:
             raise UnknownExchange(
-                f"exchange {name} was changed, but another request deleted it immediately", outcome=Outcome.APPLIED
+                f"the change to exchange {name} succeeded, but another request has since deleted the exchange",
+                outcome=Outcome.APPLIED,
             )
         return response_class(
             header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version

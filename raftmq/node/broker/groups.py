@@ -448,7 +448,7 @@ class GroupService:
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
                 raise InvalidArgument(
-                    f"the coordinator number must be less than {len(topic.partitions)}", field="coordinator"
+                    f"the index of a group coordinator must be less than {len(topic.partitions)}", field="coordinator"
                 )
             return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [

@@ -80,7 +80,7 @@ class TransactionService:
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if not self._view.controller.is_current():
-            raise NotReady("this node has not yet received the transaction coordinators from the controller")
+            raise NotReady("this node has not yet learned from the controller which nodes coordinate transactions")
         raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
 
     def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
@@ -212,7 +212,8 @@ class TransactionService:
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
                 raise InvalidArgument(
-                    f"the coordinator number must be less than {len(topic.partitions)}", field="coordinator"
+                    f"the index of a transaction coordinator must be less than {len(topic.partitions)}",
+                    field="coordinator",
                 )
             return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [

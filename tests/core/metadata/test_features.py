@@ -1,4 +1,4 @@
-"""The cluster version: nothing is proposed that a member does not understand."""
+"""The cluster version: nothing is proposed that a member does not support."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_what_everybody_understands_is_proposed_and_raises_the_version_first_whe
 
 
 def test_the_nodes_that_are_too_old_are_named() -> None:
-    with pytest.raises(ClusterTooOld, match="node 2, 3 does not understand: upgrade it first") as refused:
+    with pytest.raises(ClusterTooOld, match="node 2, 3 does not support: upgrade it first") as refused:
         features.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
     assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
     assert not refused.value.retriable
@@ -145,7 +145,7 @@ def test_an_operator_raises_it_to_what_all_understand_and_no_further() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert features.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
     assert features.raised_to(5, upgraded, MEMBERS) == []
-    with pytest.raises(ClusterTooOld, match="node 1, 2 does not understand"):
+    with pytest.raises(ClusterTooOld, match="node 1, 2 does not support"):
         features.raised_to(7, upgraded, MEMBERS)
 
 

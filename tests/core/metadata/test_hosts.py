@@ -163,7 +163,7 @@ def test_a_host_is_drained_returned_and_removed_as_a_unit() -> None:
     assert not any(known.leaving for known in returned.nodes.values())
     removed = replayed(image, operations.remove_node(image, NodeId(4), 0))
     assert removed.removed == {replica(4), replica(1004), replica(2004)}
-    with pytest.raises(PreconditionFailed, match="node 4 must be a host"):
+    with pytest.raises(PreconditionFailed, match="node 4 must be the main node of a host"):
         nodes.register_node(replayed(removed, operations.ended(removed, 2, 0)), process(3004))
 
 

@@ -296,7 +296,7 @@ class ProcessedKeys:
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
             raise ValueError(
-                f"stored deduplication key {number} of a queue group is a duplicate, or its number is out of range"
+                f"stored idempotency key {number} of a queue group is repeated, or its sequence number is out of range"
             )
         self._known[row.key] = Processed(number, row.offset, row.wall_ms)
         self._order.append(row.key)

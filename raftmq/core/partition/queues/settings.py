@@ -145,6 +145,9 @@ class QueueSettings:
                 "queue group settings in which lease_ms or version is 0, or the backoff jitter is above 100%"
             )
         if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES):
-            raise ValueError(f"queue group settings with the unsupported rules version {message.rules}")
+            raise ValueError(
+                f"queue group settings that need version {message.rules} of the delivery rules, which this "
+                "release does not support"
+            )
         is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
         return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)

@@ -460,4 +460,4 @@ async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answe
         if not backstop.expired():
             raise
         outcome = Outcome.NOT_APPLIED if method.entry.reads else Outcome.UNKNOWN
-        raise DeadlineExceeded("the call was not answered in time", outcome=outcome) from None
+        raise DeadlineExceeded("the call did not complete before its deadline", outcome=outcome) from None

@@ -153,7 +153,10 @@ class SearchMethods:
         topic = self._view.topic(search.topic, "search.topic")
         _check(search, "search.")
         if len(search.ranges) != 1 or not search.ranges[0].HasField("end"):
-            raise InvalidArgument("a scan must have exactly one range, with an end offset", field="search.ranges")
+            raise InvalidArgument(
+                "a partition scan must have exactly one offset range, and that range must have an end",
+                field="search.ranges",
+            )
         return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
 
     async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:

@@ -390,7 +390,10 @@ class MonitoringService:
                         state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
                         at = Position(wanted.topic, wanted.partition)
                         return await self._unless_held(state, [at], own) if state.level is Level.HEALTHY else state
-                raise UnknownTopic(f"{wanted.topic} was just created: try again", field="partition.topic")
+                raise UnknownTopic(
+                    f"topic {wanted.topic} was just created and cannot be diagnosed yet: try again",
+                    field="partition.topic",
+                )
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
                 group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
@@ -461,7 +464,9 @@ class MonitoringService:
         row = record_trace.found_row(fetched.batches, offset, fetched.bounds)
         replica = local_partitions.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
-            raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: try again", field="partition")
+            raise UnknownPartition(
+                f"{topic.name}/{partition.partition} has just moved off this node: try again", field="partition"
+            )
         queues = {
             queue: group
             for queue, group in self._view.controller.image.queue_groups.items()

@@ -256,7 +256,10 @@ class QueueAdminMethods:
             case "appended_at":
                 timestamp_ms(request, "appended_at")
             case "earliest" | "latest" as which if not getattr(request, which):
-                raise InvalidArgument("must be true if it is set", field=which)
+                raise InvalidArgument(
+                    "must be true to select this seek position: omit the field instead of setting it to false",
+                    field=which,
+                )
         self._known_group(request)
         return _split(request, wanted, LIMIT_MS, partial(self._merge, queue_pb2.SeekGroupResponse))
 

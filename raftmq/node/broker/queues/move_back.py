@@ -59,7 +59,9 @@ def origins_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
     found = [source for source in sources if source.group.settings.dead_letter_remove]
     if not found:
         raise PreconditionFailed(
-            f"{topic} has only copies of dead letters: redrive the originals in their own queue group", field="topic"
+            f"{topic} has only copies of dead letters, and the originals are still in their source queue group: "
+            "redrive them there",
+            field="topic",
         )
     return found
 

@@ -95,7 +95,8 @@ class _Worker:
         for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
                 raise InvalidArgument(
-                    "applies only to a single Receive call, not to a stream", field=f"subscription.{field}"
+                    "must not be set on a stream, because it applies only to a single Receive call",
+                    field=f"subscription.{field}",
                 )
         with _subscription_blamed():
             await self._dispatcher.target(
