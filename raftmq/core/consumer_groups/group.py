@@ -164,12 +164,12 @@ class ConsumerGroup:
         member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
         chosen = assignor or self.assignor
         before = dict(self.facts)
-        self._know(facts)
+        self._store_topic_metadata(facts)
         if known == member and chosen is self.assignor and self.facts == before:
             return
         self.resting_since = 0
         if holder is not None and known is None:
-            self._succeed(holder.member_id, member.member_id)
+            self._replace_member(holder.member_id, member.member_id)
         self.members[member.member_id] = member
         self.assignor = chosen
         self._assign()
@@ -211,7 +211,7 @@ class ConsumerGroup:
         """
         before = dict(self.facts)
         self.facts = {}
-        self._know(facts)
+        self._store_topic_metadata(facts)
         gone = set(deleted)
         lost = sorted(key for key in self.offsets if key.topic_id in gone)
         for key in lost:
@@ -250,7 +250,7 @@ class ConsumerGroup:
         held = (member for member in self.members.values() if member.instance_id == instance_id)
         return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
 
-    def _succeed(self, old: str, new: str) -> None:
+    def _replace_member(self, old: str, new: str) -> None:
         """Replace the member `old` with `new`, which takes over its partitions."""
         del self.members[old]
         since = self.epoch + 1
@@ -261,7 +261,7 @@ class ConsumerGroup:
             if member_id == old:
                 self.target[key] = new
 
-    def _know(self, facts: Iterable[TopicMetadata]) -> None:
+    def _store_topic_metadata(self, facts: Iterable[TopicMetadata]) -> None:
         for topic in facts:
             self.facts[topic.name] = topic
 
@@ -311,7 +311,7 @@ class ConsumerGroup:
             if error is None:
                 committed = self.offsets.get(key)
                 known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
-                error = self._objection(key, known, position, rewind=change.rewind or self.classic is not None)
+                error = self._overwrite_error(key, known, position, rewind=change.rewind or self.classic is not None)
             if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
             elif error is None:
@@ -387,7 +387,7 @@ class ConsumerGroup:
                 )
         return None
 
-    def _objection(
+    def _overwrite_error(
         self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
     ) -> RaftmqError | None:
         """Return the error that prevents replacing the committed offset `known` with `position`, or None."""

@@ -177,7 +177,7 @@ class GroupsMachine(StateMachine):
             self._end_transaction(name, change, entry)
             return None
         try:
-            self._expect_turn(name, change)
+            self._check_producer_epoch(name, change)
             group = self._group(name, change)
             result = self._decide(group, change, entry)
         except RaftmqError as error:
@@ -199,7 +199,7 @@ class GroupsMachine(StateMachine):
 
     # -- transactions ----------------------------------------------------------------------------------------------
 
-    def _expect_turn(self, name: str, change: Change) -> None:
+    def _check_producer_epoch(self, name: str, change: Change) -> None:
         """Reject a transactional offset commit from a stale producer epoch (FencedProducer), or one that arrives before
         the producer's previous transaction has ended in this group (NotReady).
         """
@@ -278,7 +278,7 @@ class GroupsMachine(StateMachine):
         """
         if isinstance(change, commands.EndTransaction):
             return
-        self._expect_turn(name, change)
+        self._check_producer_epoch(name, change)
         group = self._group(name, change)
         match change:
             case commands.Join(member):

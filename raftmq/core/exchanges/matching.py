@@ -62,7 +62,7 @@ class Matcher:
             case ExchangeKind.FANOUT:
                 return list(self.exchange.bindings)
             case ExchangeKind.TOPIC:
-                return [binding for _, binding in sorted(_led_to(self._root, words_of(routing_key)))]
+                return [binding for _, binding in sorted(_matching_bindings(self._root, words_of(routing_key)))]
             case ExchangeKind.HEADERS:
                 return self._by_header.fitting(headers)
 
@@ -112,11 +112,11 @@ class _Place:
             del self.next[words[0]]
 
 
-def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
+def _matching_bindings(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
     """Return the bindings whose wildcard patterns match a routing key, given as its dot-separated `words`. Each comes
     with its position in the order in which the bindings were added.
     """
-    places = _with_none(dict.fromkeys((root,)))
+    places = _with_empty_matches(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}
         for place in places:
@@ -126,11 +126,11 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
             for step in (word, ONE) if word not in (ONE, ANY_NUMBER) else (ONE,):
                 if step in place.next:
                     following[place.next[step]] = None
-        places = _with_none(following)
+        places = _with_empty_matches(following)
     return [(position, binding) for place in places for binding, position in place.ends.items()]
 
 
-def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
+def _with_empty_matches(places: dict[_Place, None]) -> dict[_Place, None]:
     """Extend the set of trie nodes `places` with those that a ``#`` wildcard reaches by matching zero words. The set is
     stored as a dict to keep its order stable.
     """

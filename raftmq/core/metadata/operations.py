@@ -93,7 +93,7 @@ def add_node(
         raise PreconditionFailed(
             f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
         )
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     known = image.nodes.get(node)
     if known is not None and known.id != answered:
         raise PreconditionFailed(
@@ -123,15 +123,15 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     during the move).
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if known.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
-    _refuse_last(image, node)
+    _check_enough_nodes_remain(image, node)
     held = _held(image, lambda replica: _covers(image, node, replica))
     target_hosts = {host_of(image, target) for target in _target_nodes(image, node)}
     for topic, partition in held:
         source = next(replica for replica in partition.replicas if _covers(image, node, replica))
-        _healthy(topic, partition, source.node, in_sync, "node_id")
+        _check_move_quorum(topic, partition, source.node, in_sync, "node_id")
         if not _can_move(image, partition, source, target_hosts):
             raise PreconditionFailed(
                 f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
@@ -149,7 +149,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if not known.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
     if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
@@ -159,7 +159,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
             f"of {topic.name}): drain it first",
             field="node_id",
         )
-    _refuse_last(image, node)
+    _check_enough_nodes_remain(image, node)
     return _numbered(
         _started(image, OperationKind.REMOVE_NODE, one.id.node, wall_ms, one.id, peer=(one.peer_host, one.peer_port))
         for one in with_processes(image, node)
@@ -197,7 +197,7 @@ def repair_node(
     NotEnoughReplicas.
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if answered.node != node:
         raise PreconditionFailed(
             f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
@@ -218,7 +218,7 @@ def repair_node(
                 field="node_id",
             )
         living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
-        _healthy(topic, partition, node, living, "node_id")
+        _check_move_quorum(topic, partition, node, living, "node_id")
     return [_started(image, OperationKind.REPAIR_NODE, node, wall_ms, answered, moves=len(lost))]
 
 
@@ -258,7 +258,7 @@ def move_replica(
             "until that move has finished",
             field="partition",
         )
-    _healthy(topic, partition, source, in_sync, "partition")
+    _check_move_quorum(topic, partition, source, in_sync, "partition")
     started = _started(
         image, OperationKind.MOVE_REPLICA, source, wall_ms, None, group=partition.group, to_node=target, moves=1
     )
@@ -280,7 +280,7 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
         raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
     if known.is_over:
         is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
-        back = f". {_way_back(known.node)}" if is_drained else ""
+        back = f". {_return_to_service_hint(known.node)}" if is_drained else ""
         raise PreconditionFailed(
             f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
         )
@@ -314,7 +314,7 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
     for _, partition in left(image, operation):
         if partition.move is not None:
             continue
-        source = next(replica for replica in partition.replicas if _is_to_go(image, operation, replica))
+        source = next(replica for replica in partition.replicas if _must_move(image, operation, replica))
         if not (is_repair or _can_move(image, partition, source, target_hosts)):
             continue
         if is_repair:
@@ -342,7 +342,7 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
         return [found] if found is not None and moving else []
     if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
         return []
-    return _held(image, lambda replica: _is_to_go(image, operation, replica), is_coming_too=True)
+    return _held(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
 
 
 def moved(image: MetadataImage, group: GroupId) -> list[Event]:
@@ -387,14 +387,14 @@ def done_at(image: MetadataImage, operation: OperationRecord) -> str:
     """
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
-        return _way_back(node)
+        return _return_to_service_hint(node)
     is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
     if operation.kind is OperationKind.ADD_NODE and is_empty:
         return f"node {node} gets new topics, and holds nothing yet: 'raftmq cluster balance' gives it its share"
     return ""
 
 
-def _way_back(node: NodeId) -> str:
+def _return_to_service_hint(node: NodeId) -> str:
     return f"'raftmq cluster add-node {node}' takes the node back into use, and then 'raftmq cluster balance' fills it"
 
 
@@ -474,7 +474,7 @@ def _held(
     ]
 
 
-def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
+def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
     if operation.kind is OperationKind.DRAIN_NODE:
         return _covers(image, operation.node, replica)
     known = image.nodes.get(operation.node)
@@ -506,7 +506,7 @@ def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaI
     return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
 
 
-def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
+def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
     for running in image.running():
         overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
         if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
@@ -517,7 +517,7 @@ def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
             )
 
 
-def _refuse_last(image: MetadataImage, node: NodeId) -> None:
+def _check_enough_nodes_remain(image: MetadataImage, node: NodeId) -> None:
     hosts = [known for known in image.nodes.values() if not known.parent]
     staying = [known for known in hosts if not known.leaving and known.id.node != node]
     least = min(VOTERS_LEAST, len(hosts))
@@ -528,7 +528,9 @@ def _refuse_last(image: MetadataImage, node: NodeId) -> None:
         )
 
 
-def _healthy(topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str) -> None:
+def _check_move_quorum(
+    topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str
+) -> None:
     """Check that a replica can be moved away from `source`: a change of the Raft configuration needs a quorum of the
     old configuration and a quorum of the new one. Raises NotEnoughReplicas."""
     replicas = len(partition.replicas)
@@ -579,7 +581,7 @@ def give_up(
             image = image.replay(event)
             decided.append(event)
 
-    add([OperationCancelled(running.id) for running in image.running() if _is_moot(running, disks, left)])
+    add([OperationCancelled(running.id) for running in image.running() if _depends_on_lost_disks(running, disks, left)])
     for disk in sorted(disks):
         known = image.nodes.get(disk.node)
         if known is not None and known.id == disk:
@@ -590,7 +592,7 @@ def give_up(
     return decided
 
 
-def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
+def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
     """Return whether the operation can never finish because it depends on disks that were declared lost."""
     if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
         return False

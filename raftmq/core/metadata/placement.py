@@ -382,7 +382,7 @@ def plan_voters(
 
 def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:
     staying = [node for node in image.nodes.values() if not node.leaving and not is_vacant(node.id)]
-    kept = frozenset(voter for voter in voters if _stays(image, voter))
+    kept = frozenset(voter for voter in voters if _remains_voter(image, voter))
     voting_hosts = {host_of(image, voter.node) for voter in kept}
     room = min(VOTERS_MAX, len({node.host_id for node in staying} | voting_hosts))
     size = max(room - 1 + room % 2, len(kept), min(room, len(voters)))
@@ -401,7 +401,7 @@ def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozens
     return wanted, ""
 
 
-def _stays(image: MetadataImage, voter: ReplicaId) -> bool:
+def _remains_voter(image: MetadataImage, voter: ReplicaId) -> bool:
     """Return whether a voter of the controller's Raft group should remain one, because it is not drained, removed or
     replaced by a new disk. An initial voter that has not registered yet remains one too.
     """

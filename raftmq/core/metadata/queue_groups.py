@@ -218,7 +218,7 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
         raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     elif name not in image.topics:
         raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
-    elif _comes_back(image, request):
+    elif _has_dead_letter_cycle(image, request):
         raise InvalidArgument(
             "the dead-letter topics would form a cycle back to this topic, so a message that always fails would loop "
             "forever",
@@ -226,7 +226,7 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
         )
 
 
-def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
+def _has_dead_letter_cycle(image: MetadataImage, request: SetQueueGroup) -> bool:
     """Return whether the group's dead-letter topic leads to a cycle, so that dead letters could return to its topic.
 
     The search follows the dead-letter topic of this group, then those of that topic's groups, and so on.

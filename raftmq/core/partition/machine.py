@@ -293,7 +293,7 @@ class PartitionMachine(StateMachine):
             self.queues.pass_time(now)
             self.queues.end_transaction(batch.transaction, now, commit=bool(batch.flags & FLAG_COMMIT))
             return ()
-        settles = self._check_verdicts(entry) if entry.version == VERDICTS_VERSION else ()
+        settles = self._check_settlements(entry) if entry.version == VERDICTS_VERSION else ()
         if entry.version == RECORD_IDS_VERSION:
             self._remember_records(batch, entry)
         elif batch.producer_id or batch.message_id or batch.transaction:
@@ -324,7 +324,7 @@ class PartitionMachine(StateMachine):
             self.prioritized_below = entry.next_offset
         self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
 
-    def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
+    def _check_settlements(self, entry: LogEntry) -> tuple[Settle, ...]:
         """Decode and validate the queue acknowledgements and other settlements that are stored with a record batch.
         Raises PoisonEntry if they are invalid, since the leader has already validated them.
         """

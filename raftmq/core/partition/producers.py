@@ -210,7 +210,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if producer_id == 0:
         return APPEND
     if state is not None:
-        _expect_its_turn(state, batch, producer_id)
+        _check_epoch_and_transaction(state, batch, producer_id)
     if batch.producer_id == 0:
         return APPEND
     if state is None:
@@ -239,7 +239,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     return _duplicate(state, batch)
 
 
-def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
+def _check_epoch_and_transaction(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
     """Reject a batch whose producer epoch is stale, or that does not belong to the producer's open transaction."""
     if batch.producer_epoch < state.epoch:
         raise FencedProducer(

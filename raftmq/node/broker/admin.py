@@ -42,8 +42,8 @@ class AdminService:
         create = by_controller(self.create_topic, _timeout_ms, name="topic")
         alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
         delete = by_controller(self.delete_topic, name="topic")
-        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
-        alter = self._view.understood(alter, AMQP, _is_recent)
+        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new))
+        alter = self._view.understood(alter, AMQP, _uses_version_11_settings)
         create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
         create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
         alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
@@ -109,7 +109,7 @@ class AdminService:
             for position in positions:
                 results[position] = await self._result(request.topics[position], inner)
 
-        for turn in _in_turns(request.topics):
+        for turn in _creation_batches(request.topics):
             shared = iter(turn)
             await asyncio.gather(*(create_each(shared) for _ in turn[:SIDE_BY_SIDE]))
         return admin_pb2.CreateTopicsResponse(
@@ -240,7 +240,7 @@ def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicReq
     return tuple(tuple(assignment.node_ids) for assignment in request.assignments)
 
 
-def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
+def _uses_version_11_settings(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
     """Return whether the request sets AMQP queue settings or an idle expiry, which need cluster version 11."""
     return bool(request.amqp_settings or request.unused.ByteSize())
 
@@ -257,7 +257,7 @@ def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, Que
     return tuple(groups)
 
 
-def _in_turns(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
+def _creation_batches(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
     """Yield the indexes of `topics` in batches that can be created concurrently.
 
     A topic comes after its dead-letter topics. Topics that depend on each other come last and are rejected.

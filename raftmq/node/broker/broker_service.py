@@ -203,7 +203,7 @@ class Producers:
         topic, page = self._view.topic(request.topic), _Page.of(request)
 
         async def remembered(number: int) -> broker_pb2.PartitionProducers:
-            return await self._remembered(topic.partitions[number], page, context)
+            return await self._producer_page(topic.partitions[number], page, context)
 
         found = await fan_out(request.partitions, remembered, complete, is_error)
         return self._page_of(page, found, False)
@@ -229,7 +229,7 @@ class Producers:
         partitions, following = page.cut(found, is_cut)
         return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
 
-    async def _remembered(
+    async def _producer_page(
         self, partition: PartitionRecord, page: _Page, context: CallContext
     ) -> broker_pb2.PartitionProducers:
         """Return one page of a partition's producers, after a quorum has confirmed that this node is the leader.

@@ -35,7 +35,7 @@ HEARD_WITHIN_MS = 6_000
 """Default time without a message after which a node is reported as unreachable."""
 
 
-async def _is_nowhere(_: NodeId) -> bool:
+async def _never_accepts(_: NodeId) -> bool:
     return False
 
 
@@ -78,7 +78,7 @@ class OtherNodes:
         known: Callable[[], Collection[NodeId]] = tuple,
         *,
         is_connected: Callable[[NodeId], bool] = lambda _node: False,
-        accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere,
+        accepts: Callable[[NodeId], Awaitable[bool]] = _never_accepts,
         heard_within_ms: int = HEARD_WITHIN_MS,
     ) -> None:
         self._me = me
@@ -137,10 +137,10 @@ def restraints(
     backpressure: Backpressure, quotas: Quotas, image: MetadataImage, now: Tick
 ) -> list[cluster_pb2.Restraint]:
     """Report the backlog limits and client quotas that have throttled traffic on this node in the last `RECENT_MS`."""
-    return [*_depths(backpressure, image, now), *_quotas(quotas)]
+    return [*_backlog_throttles(backpressure, image, now), *_quotas(quotas)]
 
 
-def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
+def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
     """Return one throttle report for each topic and group whose backlog limit has recently caused records to be
     delayed, rejected or dropped.
     """
@@ -230,11 +230,11 @@ class ClusterService:
             controller_epoch=controller_epoch,
             topics=() if request.without_topics else view.topics(include_internal=True),
             version=self._version(),
-            view=self._own_view(),
+            view=self._local_node_view(),
             removed_node_ids=removed_nodes(view.controller.image),
         )
 
-    def _own_view(self) -> cluster_pb2.NodeView:
+    def _local_node_view(self) -> cluster_pb2.NodeView:
         """Return the part of the DescribeCluster response that only this node knows, such as its version, health and
         connections to peers.
         """

@@ -169,7 +169,7 @@ class CallDispatcher:
                     raise Unavailable(
                         f"the request is for node {responders.node}, but it reached node {self._controller.node_id}"
                     )
-                return await self._hand_on(responders.node, method, data or request.SerializeToString(), context)
+                return await self._forward_to(responders.node, method, data or request.SerializeToString(), context)
             context = context.narrowed(responders.limit_ms)
             if isinstance(responders, FanOut):
                 return await self._fan_out(method, responders, context, retry)
@@ -225,7 +225,7 @@ class CallDispatcher:
         if node == self._controller.node_id:
             return await self._handle(method, request, context)
         body = request.SerializeToString() if target.amended or data is None else data
-        answer = await self._hand_on(node, method, body, context)
+        answer = await self._forward_to(node, method, body, context)
         if method.name in _KNOWN_HERE_AFTERWARDS:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
@@ -246,7 +246,7 @@ class CallDispatcher:
             return answer
         return self.authorizer.answer(method.name, request, context.caller, answer)
 
-    async def _hand_on(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
+    async def _forward_to(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
         try:
             return await self._forwarder(node, method.name, body, context.within(context.remaining_ms), context.caller)
         except RaftmqError as error:

@@ -94,7 +94,7 @@ class DeadLetterMethods:
         causes: dict[tuple[str, str], _Cause] = {}
         chosen: list[int] = []
         last_ms = 0
-        async for state, letters in _letters(await self._leader(request), request.filter, 0):
+        async for state, letters in _scan_dead_letters(await self._leader(request), request.filter, 0):
             response.total += len(letters)
             for offset, letter in letters:
                 is_looping = 0 < state.settings.redrives_max <= state.records.redrives[offset]
@@ -171,7 +171,7 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
     """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:
-        async for _, letters in _letters(leader, request.filter, first):
+        async for _, letters in _scan_dead_letters(leader, request.filter, first):
             for offset, _ in letters:
                 found, _ = await leader.peek(PeekRequest(state, offset, 1))
                 if found and found[0].offset == offset:  # else it was redriven meanwhile
@@ -186,7 +186,7 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
             return  # a listing does not scan records that the group has not reached
 
 
-async def _letters(
+async def _scan_dead_letters(
     leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
 ) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
     """Scan a queue group's dead letters from the offset `first`, in chunks. For each chunk, yield the group's current

@@ -138,7 +138,7 @@ class SearchMethods:
             try:
                 answer: Scanned = await self._dispatcher.call(SCAN, asked, context)
             except Unimplemented:  # its leader runs an earlier release
-                return await self._scan_from_afar(asked.search, context)
+                return await self._scan_by_fetching(asked.search, context)
             return answer
 
         def heard(answers: Answers[Range, Scanned]) -> list[Scanned]:
@@ -174,7 +174,7 @@ class SearchMethods:
         response.header.CopyFrom(self._view.header(group))
         return response
 
-    async def _scan_from_afar(self, search: Search, context: CallContext) -> Scanned:
+    async def _scan_by_fetching(self, search: Search, context: CallContext) -> Scanned:
         async def read(offset: int) -> broker_pb2.FetchResponse:
             request = broker_pb2.FetchRequest(
                 topic=search.topic,

@@ -151,7 +151,7 @@ class MonitoringService:
             response.short.CopyFrom(self._activity.short())
             return response
         (snapshot, leaderless), parts, groups, (queues, _), transactions = await asyncio.gather(
-            self._of_nodes(),
+            self._node_snapshot(),
             self._all_nodes.call("Monitoring.ListConcerns", request, context),
             self._all_nodes.call("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
             self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
@@ -176,7 +176,7 @@ class MonitoringService:
         response.nodes.extend(node_overviews(snapshot))
         return response
 
-    async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
+    async def _node_snapshot(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
         """Return a cluster snapshot that covers only the nodes and how many partitions each leads, together with a
         count of the partitions that have no leader.
         """
@@ -389,7 +389,11 @@ class MonitoringService:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
                         state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
                         at = Position(wanted.topic, wanted.partition)
-                        return await self._unless_held(state, [at], own) if state.level is Level.HEALTHY else state
+                        return (
+                            await self._explain_blocking_transaction(state, [at], own)
+                            if state.level is Level.HEALTHY
+                            else state
+                        )
                 raise UnknownTopic(
                     f"topic {wanted.topic} was just created and cannot be diagnosed yet: try again",
                     field="partition.topic",
@@ -399,7 +403,11 @@ class MonitoringService:
                 group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
                 state = group_diagnostics.explain_group(group, self._clock.wall_ms())
                 behind = group_diagnostics.standing(group) if group.members else ()
-                return await self._unless_held(state, behind, own) if state.level is Level.DEGRADED else state
+                return (
+                    await self._explain_blocking_transaction(state, behind, own)
+                    if state.level is Level.DEGRADED
+                    else state
+                )
             case "queue":
                 asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
                 queue = await dispatcher.call(full_name("Queue.DescribeGroup"), asked_queue, own)
@@ -410,9 +418,13 @@ class MonitoringService:
                     group_diagnostics.explain_queue(queue, sources, held_ms),
                     group_diagnostics.unseen(queue),
                 )
-                return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
+                return (
+                    await self._explain_blocking_transaction(state, unseen, own)
+                    if state.level is Level.DEGRADED
+                    else state
+                )
             case "node_id":
-                found = diagnostics.explain_node((await self._of_nodes())[0], request.node_id)
+                found = diagnostics.explain_node((await self._node_snapshot())[0], request.node_id)
                 if found is None:
                     raise UnknownNode(f"there is no node {request.node_id}", field="node_id")
                 return found
@@ -433,7 +445,7 @@ class MonitoringService:
         response = await self._dispatcher.call(full_name("Connections.ListConnections"), request, own)
         return max((row.oldest_unacknowledged.ToMilliseconds() for row in response.connections), default=0)
 
-    async def _unless_held(
+    async def _explain_blocking_transaction(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
         """If a long-running transaction blocks consumers at `positions`, return a diagnosis that explains it. Otherwise

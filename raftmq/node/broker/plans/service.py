@@ -73,7 +73,7 @@ class PlanService:
     def entries(self) -> dict[str, MethodHandler]:
         return {
             "Plans.MakePlan": MethodHandler(self.make, reads=True),
-            "Plans.ApplyPlan": MethodHandler(self.apply, reads=False, target=self._keeper),
+            "Plans.ApplyPlan": MethodHandler(self.apply, reads=False, target=self._node_of_plan),
         }
 
     def _owner(self, context: CallContext) -> str:
@@ -112,7 +112,7 @@ class PlanService:
         self._plans[name] = _StoredPlan(draft, owner, now + KEPT_S)
         return name
 
-    def _keeper(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
+    def _node_of_plan(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
         found = _ID.fullmatch(request.plan_id)
         if found is None:
             raise InvalidArgument("must be a plan id, such as 2-9f41c07be3a5", field="plan_id")

@@ -161,7 +161,7 @@ class Copies:
         Several copies are sent as batches.
         """
         if len(run) == 1:
-            return [self._alone(name, topic, run[0])]
+            return [self._single_copy_request(name, topic, run[0])]
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
         message_id, count = f"{run[0].message_id}+{digest}", 1 if topic is None else len(topic.partitions)
         records = [self._copy(letter, self._about(letter)) for letter in run]
@@ -173,7 +173,9 @@ class Copies:
             for partition, positions in (positions_by_partition(records, count) or anywhere).items()
         ]
 
-    def _alone(self, name: str, topic: TopicRecord | None, letter: DeadLetter) -> broker_pb2.ProduceRequest:
+    def _single_copy_request(
+        self, name: str, topic: TopicRecord | None, letter: DeadLetter
+    ) -> broker_pb2.ProduceRequest:
         """Build the produce request that copies one dead letter to the topic `name`. Dead-letter headers are dropped as
         needed to fit the topic's batch size limit.
         """

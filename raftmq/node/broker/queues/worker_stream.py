@@ -98,7 +98,7 @@ class _Worker:
                     "must not be set on a stream, because it applies only to a single Receive call",
                     field=f"subscription.{field}",
                 )
-        with _subscription_blamed():
+        with _errors_in_subscription():
             await self._dispatcher.target(
                 receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
             )
@@ -169,7 +169,7 @@ class _Worker:
         while await self._credit.positive():
             request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
-                with _subscription_blamed():
+                with _errors_in_subscription():
                     answer = await self._dispatcher.call(receive.METHOD, request, context)
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
@@ -217,7 +217,7 @@ class _Worker:
 
 
 @contextmanager
-def _subscription_blamed() -> Iterator[None]:
+def _errors_in_subscription() -> Iterator[None]:
     """Rewrite a validation error so that its field path points into the subscription, the stream's first message."""
     try:
         yield

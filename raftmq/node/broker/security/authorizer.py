@@ -78,7 +78,7 @@ def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool
     return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
 
 
-def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+def _is_unforced(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     return not request.force
 
 
@@ -94,7 +94,7 @@ def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> boo
     return bool(request.user == caller.name)
 
 
-def _names_a_thing(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+def _names_a_resource(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     """Return whether the request refers to a named resource, which has its own ACLs."""
     return request.WhichOneof("subject") in ("partition", "group", "queue")
 
@@ -176,7 +176,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.ListQuotas": _SEE_CLUSTER,
     "Admin.CreateVirtualHost": _OPERATE,
     "Admin.DeleteVirtualHost": (
-        *_OPERATE, Need(WRITE, CLUSTER, unless=_is_gentle, purpose="this request would delete queues and exchanges"),
+        *_OPERATE, Need(WRITE, CLUSTER, unless=_is_unforced, purpose="this request would delete queues and exchanges"),
     ),
     "Admin.ListVirtualHosts": SIGNED_IN,  # it omits those that the caller may not use
     "Cluster.DescribeCluster": _SEE_CLUSTER,
@@ -269,14 +269,14 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
     "Monitoring.GetOverview": _SEE_CLUSTER,
     "Monitoring.GetHistory": (
-        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        Need(DESCRIBE, CLUSTER, unless=_names_a_resource),
         Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
     ),
     "Monitoring.ListTopicActivity": SIGNED_IN,
     "Monitoring.ListGroupActivity": SIGNED_IN,
     "Monitoring.ListQueueActivity": SIGNED_IN,
     "Monitoring.Explain": (
-        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        Need(DESCRIBE, CLUSTER, unless=_names_a_resource),
         _topic(DESCRIBE, "partition.topic"), Need(DESCRIBE, GROUP, "group", UnknownGroup),
         Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
     ),
@@ -393,7 +393,7 @@ class Authorizer:
             for field, name in names(request):
                 rights = self.permissions.rights(caller, need.resource, name)
                 if not rights & bit and not (need.unless and need.unless(request, caller, self._image())):
-                    self._audit_denial(method, caller, "PERMISSION_DENIED", _thing(need, name))
+                    self._audit_denial(method, caller, "PERMISSION_DENIED", _resource_label(need, name))
                     is_known = bool(rights & DESCRIBE) or self.permissions.has_seen(caller, need.resource, name)
                     raise _denial(caller, need, field, name, is_known=is_known)
         if method == PRODUCE and (producer := request.batch.header.producer_id):
@@ -470,7 +470,9 @@ class Authorizer:
         if self.audit is None or (caller.kind is CallerKind.NODE and method not in self._of_access):
             return
         checks = self._checks[method] or ()
-        resources = dict.fromkeys(_thing(need, name) for need, _, names in checks for _, name in names(request))
+        resources = dict.fromkeys(
+            _resource_label(need, name) for need, _, names in checks for _, name in names(request)
+        )
         event = AuditEvent(caller, _short(method), (*resources, *more), outcome)
         if outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
             self.audit.refused(event)
@@ -591,7 +593,7 @@ def _keys_changed(method: str, request: Any, response: Any) -> tuple[str, ...]:
     return (f"access key {request.key_id}",) if method == full_name("Access.DeleteAccessKey") else ()
 
 
-def _thing(need: Need, name: str) -> str:
+def _resource_label(need: Need, name: str) -> str:
     return "cluster" if need.resource is CLUSTER else f"{need.resource.name.lower()} {name}"
 
 

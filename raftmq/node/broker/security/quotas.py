@@ -99,7 +99,7 @@ class Quotas:
 
     def admit(self, client: str, method: str, size: int) -> None:
         """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
-        quota, wait_s = self._worst(client, method, _asked_of_request(method))
+        quota, wait_s = self._worst(client, method, _quotas_checked_for(method))
         if wait_s > 0:
             self.refused[quota] += 1
             self._note(client, quota)
@@ -117,7 +117,7 @@ class Quotas:
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
-        await self._wait_for_quota(client, method, _asked_of_request(method))
+        await self._wait_for_quota(client, method, _quotas_checked_for(method))
         self._take(client, method, size)
 
     def fetch_allowance(self, client: str) -> float:
@@ -270,7 +270,7 @@ def _other_names(client: str) -> tuple[str, ...]:
     return f"@{host}", f"@ipv4:{host}"
 
 
-def _asked_of_request(method: str) -> tuple[str, ...]:
+def _quotas_checked_for(method: str) -> tuple[str, ...]:
     """Return the quotas that are checked before a call of `method`.
 
     Acknowledgements and other settlements skip the fetch quota, because their leases would expire while they wait.
