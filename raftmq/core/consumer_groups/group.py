@@ -164,18 +164,18 @@ class ConsumerGroup:
         member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
         chosen = assignor or self.assignor
         before = dict(self.facts)
-        self._know(facts)
+        self._store_topic_metadata(facts)
         if known == member and chosen is self.assignor and self.facts == before:
             return
         self.resting_since = 0
         if holder is not None and known is None:
-            self._succeed(holder.member_id, member.member_id)
+            self._replace_member(holder.member_id, member.member_id)
         self.members[member.member_id] = member
         self.assignor = chosen
         self._assign()
 
     def expect_room(self, member: Member) -> None:
-        """Raise PreconditionFailed if the subscriptions of `member` would exceed the group's limit."""
+        """Raise PreconditionFailed if adding `member` would exceed the group's limit on topic subscriptions."""
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
             raise PreconditionFailed(
@@ -191,7 +191,8 @@ class ConsumerGroup:
         self._assign()
 
     def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
-        """Record that the member, which has seen `epoch`, has stopped reading `partitions`. Raises UnknownMember.
+        """Record that a member has stopped reading the revoked `partitions`, so that they can be reassigned. `epoch` is
+        the latest member epoch that it has seen. Raises UnknownMember.
 
         Partitions that are not being revoked are ignored. So are those revoked in a later epoch, because the member may
         have got them back in between.
@@ -205,12 +206,12 @@ class ConsumerGroup:
         self._settle()
 
     def topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
-        """Replace the topic metadata, and return the partitions whose offsets were dropped with the `deleted`
-        topics.
+        """Update the metadata of the subscribed topics, and drop the committed offsets of the `deleted` topics. Return
+        the partitions whose offsets were dropped.
         """
         before = dict(self.facts)
         self.facts = {}
-        self._know(facts)
+        self._store_topic_metadata(facts)
         gone = set(deleted)
         lost = sorted(key for key in self.offsets if key.topic_id in gone)
         for key in lost:
@@ -249,7 +250,7 @@ class ConsumerGroup:
         held = (member for member in self.members.values() if member.instance_id == instance_id)
         return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
 
-    def _succeed(self, old: str, new: str) -> None:
+    def _replace_member(self, old: str, new: str) -> None:
         """Replace the member `old` with `new`, which takes over its partitions."""
         del self.members[old]
         since = self.epoch + 1
@@ -260,7 +261,7 @@ class ConsumerGroup:
             if member_id == old:
                 self.target[key] = new
 
-    def _know(self, facts: Iterable[TopicMetadata]) -> None:
+    def _store_topic_metadata(self, facts: Iterable[TopicMetadata]) -> None:
         for topic in facts:
             self.facts[topic.name] = topic
 
@@ -310,7 +311,7 @@ class ConsumerGroup:
             if error is None:
                 committed = self.offsets.get(key)
                 known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
-                error = self._objection(key, known, position, rewind=change.rewind or self.classic is not None)
+                error = self._overwrite_error(key, known, position, rewind=change.rewind or self.classic is not None)
             if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
             elif error is None:
@@ -345,15 +346,17 @@ class ConsumerGroup:
             )
 
     def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
-        """Raise UnknownMember or StaleMember unless the member, in `epoch`, may commit to all of these partitions."""
+        """Raise UnknownMember or StaleMember unless the member, at member epoch `epoch`, may commit offsets for all of
+        these partitions.
+        """
         self.expect_committer(member_id)
         for key in keys:
             if (error := self._rejection(member_id, epoch, key)) is not None:
                 raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
-        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the group's offset metadata
-        limit.
+        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the limit on the total size of the
+        metadata strings that are stored with the group's offsets.
         """
         more = sum(len(position.metadata) for _, position in wanted)
         if not more:
@@ -384,7 +387,7 @@ class ConsumerGroup:
                 )
         return None
 
-    def _objection(
+    def _overwrite_error(
         self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
     ) -> RaftmqError | None:
         """Return the error that prevents replacing the committed offset `known` with `position`, or None."""
@@ -435,17 +438,19 @@ class ConsumerGroup:
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
             raise PreconditionFailed(
-                f"group {self.name} cannot be expired because it has been active again", field="group"
+                f"group {self.name} cannot be expired because a member has joined or offsets were committed "
+                "since it became idle",
+                field="group",
             )
 
     @property
     def last_committed(self) -> int:
-        """The log tick of the group's newest commit, or 0 if it has none."""
+        """The time of the group's latest offset commit on the log's clock, or 0 if it has no committed offsets."""
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """Raise GroupNotEmpty if the group has members and its membership or subscriptions have changed since the group
-        generation `unread_in`.
+        """Guard a deletion of offsets against a race with consumers. Raise GroupNotEmpty if the group has members and
+        has changed since generation `unread_in`, in which no member was found to read the topic.
         """
         if unread_in != self.generation:
             self.expect_empty()

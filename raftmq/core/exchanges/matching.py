@@ -39,7 +39,9 @@ class Matcher:
             self._add(binding)
 
     def following(self, exchange: ExchangeRecord) -> Matcher:
-        """Return a matcher for a newer version of `exchange`, updating this one in place if the changes are known."""
+        """Return a matcher for a newer version of `exchange`. If it is known which bindings were added and removed,
+        update this matcher's index and return it, instead of building a new one.
+        """
         before, bindings = self.exchange.bindings, exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
@@ -60,7 +62,7 @@ class Matcher:
             case ExchangeKind.FANOUT:
                 return list(self.exchange.bindings)
             case ExchangeKind.TOPIC:
-                return [binding for _, binding in sorted(_led_to(self._root, words_of(routing_key)))]
+                return [binding for _, binding in sorted(_matching_bindings(self._root, words_of(routing_key)))]
             case ExchangeKind.HEADERS:
                 return self._by_header.fitting(headers)
 
@@ -110,9 +112,11 @@ class _Place:
             del self.next[words[0]]
 
 
-def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
-    """Return the bindings whose patterns match all of `words`, each with its position."""
-    places = _with_none(dict.fromkeys((root,)))
+def _matching_bindings(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
+    """Return the bindings whose wildcard patterns match a routing key, given as its dot-separated `words`. Each comes
+    with its position in the order in which the bindings were added.
+    """
+    places = _with_empty_matches(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}
         for place in places:
@@ -122,13 +126,13 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
             for step in (word, ONE) if word not in (ONE, ANY_NUMBER) else (ONE,):
                 if step in place.next:
                     following[place.next[step]] = None
-        places = _with_none(following)
+        places = _with_empty_matches(following)
     return [(position, binding) for place in places for binding, position in place.ends.items()]
 
 
-def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
-    """Add the trie nodes that the ``#`` wildcard reaches by matching zero words. `places` is a dict because a set has
-    no stable order.
+def _with_empty_matches(places: dict[_Place, None]) -> dict[_Place, None]:
+    """Extend the set of trie nodes `places` with those that a ``#`` wildcard reaches by matching zero words. The set is
+    stored as a dict to keep its order stable.
     """
     waiting = list(places)
     while waiting:

@@ -9,7 +9,7 @@ to service as one unit. An operation on an additional process covers only that p
 
 **Disks are declared lost** when partitions that lost their majority are recovered without them:
 
-    node 2, disk a  ──>  removed: disk a          the disk is no member any more, and cannot come back
+    node 2, disk a  ──>  removed: disk a          the disk is no longer a member, and cannot rejoin
                          node 2: *vacant*         the node keeps its id, addresses and rack, and waits for a new disk
     partition on a  ──>  partition on node 2, vacant
 
@@ -93,7 +93,7 @@ def add_node(
         raise PreconditionFailed(
             f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
         )
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     known = image.nodes.get(node)
     if known is not None and known.id != answered:
         raise PreconditionFailed(
@@ -104,7 +104,8 @@ def add_node(
         raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
     if known is not None and (parent := image.nodes.get(known.parent)) is not None and parent.leaving:
         raise PreconditionFailed(
-            f"node {node} is a process of node {known.parent}, which is drained and must be added first",
+            f"node {node} is an additional process on the host of node {known.parent}, which is drained and must "
+            "be added first",
             field="node_id",
         )
     if answered in image.removed:
@@ -122,15 +123,15 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     during the move).
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if known.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
-    _refuse_last(image, node)
+    _check_enough_nodes_remain(image, node)
     held = _held(image, lambda replica: _covers(image, node, replica))
     target_hosts = {host_of(image, target) for target in _target_nodes(image, node)}
     for topic, partition in held:
         source = next(replica for replica in partition.replicas if _covers(image, node, replica))
-        _healthy(topic, partition, source.node, in_sync, "node_id")
+        _check_move_quorum(topic, partition, source.node, in_sync, "node_id")
         if not _can_move(image, partition, source, target_hosts):
             raise PreconditionFailed(
                 f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
@@ -142,12 +143,13 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
 
 
 def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
-    """Remove a drained node from the cluster, with one operation for each of its processes.
+    """Start removing a drained node from the cluster. If its host runs additional node processes, one removal operation
+    is started for each of them too.
 
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if not known.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
     if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
@@ -157,7 +159,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
             f"of {topic.name}): drain it first",
             field="node_id",
         )
-    _refuse_last(image, node)
+    _check_enough_nodes_remain(image, node)
     return _numbered(
         _started(image, OperationKind.REMOVE_NODE, one.id.node, wall_ms, one.id, peer=(one.peer_host, one.peer_port))
         for one in with_processes(image, node)
@@ -167,7 +169,8 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 def repair_host(
     image: MetadataImage, node: NodeId, answered: Mapping[NodeId, ReplicaId], in_sync: InSync, wall_ms: int
 ) -> list[Event]:
-    """Start one repair for each process of `node` that has lost its disk. Raises the errors of ``repair_node``.
+    """Start a disk repair for each node process on the host `node` whose disk was replaced. Raises UnknownNode,
+    PreconditionFailed or NotEnoughReplicas.
 
     `answered` has the disk that each process now reports.
     """
@@ -187,13 +190,14 @@ def repair_host(
 def repair_node(
     image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int
 ) -> list[OperationStarted]:
-    """Start repairing a node whose disk was replaced, by moving its lost replicas to the new disk (`answered`).
+    """Start repairing a node whose disk was replaced, by rebuilding its lost replicas on the new disk. `answered` is
+    the node id and disk id that the node now reports.
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
     """
     known = _node(image, node, "node_id")
-    _refuse_busy(image, node)
+    _check_no_running_operation(image, node)
     if answered.node != node:
         raise PreconditionFailed(
             f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
@@ -214,7 +218,7 @@ def repair_node(
                 field="node_id",
             )
         living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
-        _healthy(topic, partition, node, living, "node_id")
+        _check_move_quorum(topic, partition, node, living, "node_id")
     return [_started(image, OperationKind.REPAIR_NODE, node, wall_ms, answered, moves=len(lost))]
 
 
@@ -254,7 +258,7 @@ def move_replica(
             "until that move has finished",
             field="partition",
         )
-    _healthy(topic, partition, source, in_sync, "partition")
+    _check_move_quorum(topic, partition, source, in_sync, "partition")
     started = _started(
         image, OperationKind.MOVE_REPLICA, source, wall_ms, None, group=partition.group, to_node=target, moves=1
     )
@@ -276,7 +280,7 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
         raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
     if known.is_over:
         is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
-        back = f". {_way_back(known.node)}" if is_drained else ""
+        back = f". {_return_to_service_hint(known.node)}" if is_drained else ""
         raise PreconditionFailed(
             f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
         )
@@ -292,7 +296,7 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
 
 
 def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
-    """Begin moves until ``MOVES_AT_ONCE`` moves of the operation are in progress."""
+    """Return the events that start a cluster operation's next replica moves, up to ``MOVES_AT_ONCE`` in progress."""
     room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
     return list(islice(moves_to_begin(image, operation), max(0, room)))
 
@@ -310,7 +314,7 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
     for _, partition in left(image, operation):
         if partition.move is not None:
             continue
-        source = next(replica for replica in partition.replicas if _is_to_go(image, operation, replica))
+        source = next(replica for replica in partition.replicas if _must_move(image, operation, replica))
         if not (is_repair or _can_move(image, partition, source, target_hosts)):
             continue
         if is_repair:
@@ -338,7 +342,7 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
         return [found] if found is not None and moving else []
     if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
         return []
-    return _held(image, lambda replica: _is_to_go(image, operation, replica), is_coming_too=True)
+    return _held(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
 
 
 def moved(image: MetadataImage, group: GroupId) -> list[Event]:
@@ -383,14 +387,14 @@ def done_at(image: MetadataImage, operation: OperationRecord) -> str:
     """
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
-        return _way_back(node)
+        return _return_to_service_hint(node)
     is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
     if operation.kind is OperationKind.ADD_NODE and is_empty:
         return f"node {node} gets new topics, and holds nothing yet: 'raftmq cluster balance' gives it its share"
     return ""
 
 
-def _way_back(node: NodeId) -> str:
+def _return_to_service_hint(node: NodeId) -> str:
     return f"'raftmq cluster add-node {node}' takes the node back into use, and then 'raftmq cluster balance' fills it"
 
 
@@ -424,7 +428,7 @@ def _started(
 
 
 def _numbered(operations: Iterable[OperationStarted]) -> list[Event]:
-    """Give consecutive ids to operations that were all derived from the same image."""
+    """Give consecutive ids to cluster operations that start together, which would otherwise all have the same id."""
     return [replace(started, operation=started.operation + position) for position, started in enumerate(operations)]
 
 
@@ -459,7 +463,7 @@ def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecor
 def _held(
     image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
 ) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions with a replica that satisfies `which`, sorted by group.
+    """Return the partitions that have a replica for which the predicate `which` is true, sorted by Raft group id.
 
     With `is_coming_too`, replicas that a move is adding count as well.
     """
@@ -470,7 +474,7 @@ def _held(
     ]
 
 
-def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
+def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
     if operation.kind is OperationKind.DRAIN_NODE:
         return _covers(image, operation.node, replica)
     known = image.nodes.get(operation.node)
@@ -478,12 +482,12 @@ def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: Replica
 
 
 def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
-    """Return whether a replica is on `node` or on one of its additional processes."""
+    """Return whether a replica is on `node`, or on a node that runs as an additional process on that node's host."""
     return node in (replica.node, host_of(image, replica.node))
 
 
 def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions with a replica on an earlier disk of the node that now has `disk`."""
+    """Return the partitions that lost a replica when a node's disk was replaced by the new `disk`."""
     return _held(image, lambda replica: replica.node == disk.node and replica != disk)
 
 
@@ -502,27 +506,31 @@ def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaI
     return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
 
 
-def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
+def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
     for running in image.running():
         overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
         if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
-                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}", field="node_id"
+                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}: wait "
+                "until it has ended",
+                field="node_id",
             )
 
 
-def _refuse_last(image: MetadataImage, node: NodeId) -> None:
+def _check_enough_nodes_remain(image: MetadataImage, node: NodeId) -> None:
     hosts = [known for known in image.nodes.values() if not known.parent]
     staying = [known for known in hosts if not known.leaving and known.id.node != node]
     least = min(VOTERS_LEAST, len(hosts))
     if len(staying) < least:
         raise PreconditionFailed(
-            f"only {len(staying)} nodes would remain, but the controller needs {least}: add a node first",
+            f"only {len(staying)} nodes would remain, but the controller quorum needs {least}: add a node first",
             field="node_id",
         )
 
 
-def _healthy(topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str) -> None:
+def _check_move_quorum(
+    topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str
+) -> None:
     """Check that a replica can be moved away from `source`: a change of the Raft configuration needs a quorum of the
     old configuration and a quorum of the new one. Raises NotEnoughReplicas."""
     replicas = len(partition.replicas)
@@ -550,7 +558,7 @@ def _nodes(partition: PartitionRecord) -> str:
 
 
 def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
-    """Return whether a disk was declared lost while its node stayed in the cluster to get a new one.
+    """Return whether a replica's disk was declared permanently lost, while its node is still a cluster member.
 
     This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
     """
@@ -560,7 +568,7 @@ def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
 def give_up(
     image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
 ) -> list[Event]:
-    """Remove lost `disks` from the cluster.
+    """Return the events that remove permanently lost `disks` from the cluster during disaster recovery.
 
     `left` has the groups that lost their majority, each with its surviving replicas. Returns no events if the metadata
     already has all these changes.
@@ -573,7 +581,7 @@ def give_up(
             image = image.replay(event)
             decided.append(event)
 
-    add([OperationCancelled(running.id) for running in image.running() if _is_moot(running, disks, left)])
+    add([OperationCancelled(running.id) for running in image.running() if _depends_on_lost_disks(running, disks, left)])
     for disk in sorted(disks):
         known = image.nodes.get(disk.node)
         if known is not None and known.id == disk:
@@ -584,7 +592,7 @@ def give_up(
     return decided
 
 
-def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
+def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
     """Return whether the operation can never finish because it depends on disks that were declared lost."""
     if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
         return False

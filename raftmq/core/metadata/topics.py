@@ -152,8 +152,7 @@ def create_topic(
         settings = replace(settings, retention_ms=policy.retention_ms)
     if len(image.topics) >= policy.topics_total_max:
         raise PreconditionFailed(
-            f"the cluster has reached its limit with {len(image.topics)} topics: delete some, or raise "
-            "limits.max_topics",
+            f"the cluster has {len(image.topics)} topics and allows no more: delete some, or raise limits.max_topics",
             field="name",
         )
     _check_total(image, partitions, policy)
@@ -252,8 +251,9 @@ def _add_partitions(
     unreachable: Collection[NodeId],
     assignments: Sequence[Sequence[int]],
 ) -> list[Event]:
-    """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
-    topic; the partitions that are there stay on their nodes."""
+    """Return the events that increase a topic's partition count to `wanted`. The new partitions are placed like those
+    of a new topic, and existing partitions do not move.
+    """
     present = len(topic.partitions)
     if wanted < present:
         raise InvalidArgument(
@@ -265,8 +265,8 @@ def _add_partitions(
         return []
     if topic.settings.sqs_settings and (group := find(image, topic.topic_id, "sqs")) and group.settings.ordered_by_key:
         raise PreconditionFailed(
-            f"topic {topic.name} is an SQS FIFO queue: with more partitions, the records of other producers could "
-            "overtake earlier messages of their group",
+            f"topic {topic.name} is an SQS FIFO queue: adding partitions could break the order of messages "
+            "within a message group",
             field="partitions",
         )
     check_range(wanted, 1, policy.partitions_max, "partitions")
@@ -319,7 +319,7 @@ def _check_cleanup(settings: TopicSettings) -> None:
 
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:
-    """Delete a topic and its records. Raises the errors of ``topic_of_users``."""
+    """Delete a topic and its records. Raises UnknownTopic, or InvalidArgument if the name is reserved."""
     return [TopicDeleted(topic_of_users(image, name).topic_id)]
 
 

@@ -42,8 +42,8 @@ class AdminService:
         create = by_controller(self.create_topic, _timeout_ms, name="topic")
         alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
         delete = by_controller(self.delete_topic, name="topic")
-        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
-        alter = self._view.understood(alter, AMQP, _is_recent)
+        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new))
+        alter = self._view.understood(alter, AMQP, _uses_version_11_settings)
         create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
         create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
         alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
@@ -109,7 +109,7 @@ class AdminService:
             for position in positions:
                 results[position] = await self._result(request.topics[position], inner)
 
-        for turn in _in_turns(request.topics):
+        for turn in _creation_batches(request.topics):
             shared = iter(turn)
             await asyncio.gather(*(create_each(shared) for _ in turn[:SIDE_BY_SIDE]))
         return admin_pb2.CreateTopicsResponse(
@@ -168,14 +168,16 @@ class AdminService:
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
-        """Route the request to the controller leader if it must mark an auto-expiring topic as used."""
+        """Route a DescribeTopic request to the controller leader if it must reset the idle timer of a topic that is
+        deleted when unused. Return None if this node can answer it.
+        """
         topic = self._view.controller.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def _touch(self, name: str, context: CallContext) -> None:
-        """Mark a topic as used.
+        """Reset the idle timer of a topic that is deleted automatically when it is unused.
 
         The controller leader serializes this with its decisions, so a deletion either comes first and is visible, or
         sees the touch. A quorum then confirms the leader, because a new leader restarts all idle timers.
@@ -238,8 +240,8 @@ def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicReq
     return tuple(tuple(assignment.node_ids) for assignment in request.assignments)
 
 
-def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
-    """Return whether the request uses settings introduced in cluster version 11."""
+def _uses_version_11_settings(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
+    """Return whether the request sets AMQP queue settings or an idle expiry, which need cluster version 11."""
     return bool(request.amqp_settings or request.unused.ByteSize())
 
 
@@ -255,7 +257,7 @@ def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, Que
     return tuple(groups)
 
 
-def _in_turns(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
+def _creation_batches(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
     """Yield the indexes of `topics` in batches that can be created concurrently.
 
     A topic comes after its dead-letter topics. Topics that depend on each other come last and are rejected.

@@ -74,7 +74,9 @@ class Offsets:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         wanted = self._view.partitions(topic, request.partitions)
         if request.positions and len(request.positions) != len(request.partitions):
-            raise InvalidArgument("positions must be empty or have one entry for each partition", field="positions")
+            raise InvalidArgument(
+                "positions must be empty or have one offset for each requested partition", field="positions"
+            )
         timestamp_ms(request, "appended_at")
         positions = dict(zip(request.partitions, request.positions, strict=False))
 
@@ -146,7 +148,7 @@ class Producers:
     async def init_producer(
         self, request: broker_pb2.InitProducerRequest, context: CallContext
     ) -> broker_pb2.InitProducerResponse:
-        """Allocate producer ids, or return the next epoch of an existing id.
+        """Allocate new producer ids or, if the request has a producer id, bump that producer's epoch.
 
         A partition learns of a new epoch from its first batch and rejects earlier epochs from then on.
         """
@@ -163,7 +165,7 @@ class Producers:
         _check_producer_id(request.producer_id)
         if request.producer_epoch >= PRODUCER_EPOCH_MAX:
             raise PreconditionFailed(
-                "this producer id has no epochs left: request a new producer id", field="producer_epoch"
+                "this producer id has reached the maximum epoch: request a new producer id", field="producer_epoch"
             )
         return broker_pb2.InitProducerResponse(
             header=self._view.controller_header(),
@@ -201,7 +203,7 @@ class Producers:
         topic, page = self._view.topic(request.topic), _Page.of(request)
 
         async def remembered(number: int) -> broker_pb2.PartitionProducers:
-            return await self._remembered(topic.partitions[number], page, context)
+            return await self._producer_page(topic.partitions[number], page, context)
 
         found = await fan_out(request.partitions, remembered, complete, is_error)
         return self._page_of(page, found, False)
@@ -227,7 +229,7 @@ class Producers:
         partitions, following = page.cut(found, is_cut)
         return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
 
-    async def _remembered(
+    async def _producer_page(
         self, partition: PartitionRecord, page: _Page, context: CallContext
     ) -> broker_pb2.PartitionProducers:
         """Return one page of a partition's producers, after a quorum has confirmed that this node is the leader.

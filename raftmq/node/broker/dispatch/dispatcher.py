@@ -158,7 +158,9 @@ class CallDispatcher:
         context: CallContext,
         retry: LeaderRetry | None = None,
     ) -> Answer:
-        """Get the response to `request`, retrying while its leader moves. Sub-requests may share a `retry`."""
+        """Handle or forward `request`, and retry if the leader changes. The sub-requests of a fan-out may share one
+        retry budget, `retry`.
+        """
         while True:
             if responders is None:
                 return await self._handle(method, request, context)
@@ -167,7 +169,7 @@ class CallDispatcher:
                     raise Unavailable(
                         f"the request is for node {responders.node}, but it reached node {self._controller.node_id}"
                     )
-                return await self._hand_on(responders.node, method, data or request.SerializeToString(), context)
+                return await self._forward_to(responders.node, method, data or request.SerializeToString(), context)
             context = context.narrowed(responders.limit_ms)
             if isinstance(responders, FanOut):
                 return await self._fan_out(method, responders, context, retry)
@@ -223,7 +225,7 @@ class CallDispatcher:
         if node == self._controller.node_id:
             return await self._handle(method, request, context)
         body = request.SerializeToString() if target.amended or data is None else data
-        answer = await self._hand_on(node, method, body, context)
+        answer = await self._forward_to(node, method, body, context)
         if method.name in _KNOWN_HERE_AFTERWARDS:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
@@ -244,7 +246,7 @@ class CallDispatcher:
             return answer
         return self.authorizer.answer(method.name, request, context.caller, answer)
 
-    async def _hand_on(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
+    async def _forward_to(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
         try:
             return await self._forwarder(node, method.name, body, context.within(context.remaining_ms), context.caller)
         except RaftmqError as error:
@@ -294,7 +296,7 @@ class CallDispatcher:
         return self._admission.trusts(name, caller)
 
     def check(self, name: str, request: Message | None, caller: Caller) -> None:
-        """Raise an error unless `caller` is authorized for this request, which is served without a dispatched call."""
+        """Authorize `caller` for the method `name` without calling it. Raises an error if the call would be denied."""
         if self._admission.check is not None:
             self._admission.check(name, request, caller)
 
@@ -420,8 +422,8 @@ class CallDispatcher:
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Try to start handling `request` on this node without the cost of an asyncio task. When the work is done,
-        `settle` is called with a function that builds the response.
+        """Try the fast path for a request that this node handles as the leader, which avoids creating an asyncio task.
+        On completion, the callback `settle` receives a function that builds the response.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """
@@ -458,4 +460,4 @@ async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answe
         if not backstop.expired():
             raise
         outcome = Outcome.NOT_APPLIED if method.entry.reads else Outcome.UNKNOWN
-        raise DeadlineExceeded("the call was not answered in time", outcome=outcome) from None
+        raise DeadlineExceeded("the call did not complete before its deadline", outcome=outcome) from None

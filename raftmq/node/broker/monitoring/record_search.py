@@ -96,7 +96,9 @@ class SearchMethods:
     async def _ranges(
         self, request: Search, bounds: dict[int, broker_pb2.PartitionOffsets], context: CallContext
     ) -> list[Range]:
-        """Return the offset ranges to search, clamped to `bounds`."""
+        """Return the offset range to search in each partition: the part of its log (`bounds`) that the request's
+        offsets or times select.
+        """
         ranges = {
             number: Range(partition=number, first=part.log_start_offset, end=_end(part))
             for number, part in bounds.items()
@@ -136,7 +138,7 @@ class SearchMethods:
             try:
                 answer: Scanned = await self._dispatcher.call(SCAN, asked, context)
             except Unimplemented:  # its leader runs an earlier release
-                return await self._scan_from_afar(asked.search, context)
+                return await self._scan_by_fetching(asked.search, context)
             return answer
 
         def heard(answers: Answers[Range, Scanned]) -> list[Scanned]:
@@ -151,7 +153,10 @@ class SearchMethods:
         topic = self._view.topic(search.topic, "search.topic")
         _check(search, "search.")
         if len(search.ranges) != 1 or not search.ranges[0].HasField("end"):
-            raise InvalidArgument("a scan must have exactly one range, with an end offset", field="search.ranges")
+            raise InvalidArgument(
+                "a partition scan must have exactly one offset range, and that range must have an end",
+                field="search.ranges",
+            )
         return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
 
     async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:
@@ -169,7 +174,7 @@ class SearchMethods:
         response.header.CopyFrom(self._view.header(group))
         return response
 
-    async def _scan_from_afar(self, search: Search, context: CallContext) -> Scanned:
+    async def _scan_by_fetching(self, search: Search, context: CallContext) -> Scanned:
         async def read(offset: int) -> broker_pb2.FetchResponse:
             request = broker_pb2.FetchRequest(
                 topic=search.topic,

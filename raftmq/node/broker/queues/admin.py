@@ -256,7 +256,10 @@ class QueueAdminMethods:
             case "appended_at":
                 timestamp_ms(request, "appended_at")
             case "earliest" | "latest" as which if not getattr(request, which):
-                raise InvalidArgument("must be true if it is set", field=which)
+                raise InvalidArgument(
+                    "must be true to select this seek position: omit the field instead of setting it to false",
+                    field=which,
+                )
         self._known_group(request)
         return _split(request, wanted, LIMIT_MS, partial(self._merge, queue_pb2.SeekGroupResponse))
 
@@ -355,7 +358,9 @@ class QueueAdminMethods:
         return self._groups.group(request.topic, request.group)
 
     async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
-        """Return the partition, queue group and group leader for a request that names one partition."""
+        """Return the partition and the queue group that a request names, and the leader's handle on that
+        group there.
+        """
         topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition
         partition, record = self._view.partition(topic, number), self._known_group(request)
@@ -388,7 +393,7 @@ def _split(
     merge: MergeAnswers,
     until: Callable[[Any], bool] = never,
 ) -> Responders:
-    """Split `request` into one per partition, each naming its partition in `partitions` or `partition`."""
+    """Route a queue request to the leaders of `partitions`, with one copy of the request for each partition."""
     has_list = _has_list(request)
     if has_list:
         del request.partitions[:]

@@ -95,9 +95,10 @@ class _Worker:
         for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
                 raise InvalidArgument(
-                    "applies only to a single Receive call, not to a stream", field=f"subscription.{field}"
+                    "must not be set on a stream, because it applies only to a single Receive call",
+                    field=f"subscription.{field}",
                 )
-        with _subscription_blamed():
+        with _errors_in_subscription():
             await self._dispatcher.target(
                 receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
             )
@@ -137,7 +138,7 @@ class _Worker:
         task.add_done_callback(lambda done: self._published.pop(done, None))
 
     async def settled(self) -> None:
-        """Return when every request in flight has its result."""
+        """Wait until all of the stream's in-flight requests, such as acknowledgements and publishes, have finished."""
         in_flight = {*self._settling, *self._published}
         try:
             if in_flight:
@@ -147,7 +148,9 @@ class _Worker:
             raise
 
     def leave(self) -> None:
-        """Cancel the publishes that wait for capacity, because the client has gone."""
+        """Cancel the stream's publish requests that are still waiting for capacity, because the client has
+        disconnected.
+        """
         for task in self._published:
             task.cancel()
 
@@ -166,7 +169,7 @@ class _Worker:
         while await self._credit.positive():
             request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
-                with _subscription_blamed():
+                with _errors_in_subscription():
                     answer = await self._dispatcher.call(receive.METHOD, request, context)
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
@@ -214,7 +217,7 @@ class _Worker:
 
 
 @contextmanager
-def _subscription_blamed() -> Iterator[None]:
+def _errors_in_subscription() -> Iterator[None]:
     """Rewrite a validation error so that its field path points into the subscription, the stream's first message."""
     try:
         yield

@@ -78,7 +78,7 @@ def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool
     return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
 
 
-def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+def _is_unforced(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     return not request.force
 
 
@@ -94,7 +94,7 @@ def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> boo
     return bool(request.user == caller.name)
 
 
-def _names_a_thing(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+def _names_a_resource(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     """Return whether the request refers to a named resource, which has its own ACLs."""
     return request.WhichOneof("subject") in ("partition", "group", "queue")
 
@@ -118,8 +118,8 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
 
 
 def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
-    """Build the rule that a request needs DELETE permission on the topic, except when `unless` finds that it removes no
-    records.
+    """Build the requirement that a request has DELETE permission on its topic. The predicate `unless` waives it for
+    requests that remove no records.
     """
     return Need(DELETE, TOPIC, field, UnknownTopic, unless, "this request would remove records")
 
@@ -129,8 +129,8 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
 
 
 def _binding(*needs: Need) -> tuple[Need, ...]:
-    """Return the permissions `needs` with an exemption: they are not required of a caller whose ACL rules of type
-    BINDING allow both the source and the destination of the binding.
+    """Return the required permissions `needs`, waived for a caller that has BINDING ACL rules for both the source and
+    the destination of the binding.
     """
     return tuple(replace(need, unless=binding_permissions.may_bind) for need in needs)
 
@@ -176,7 +176,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.ListQuotas": _SEE_CLUSTER,
     "Admin.CreateVirtualHost": _OPERATE,
     "Admin.DeleteVirtualHost": (
-        *_OPERATE, Need(WRITE, CLUSTER, unless=_is_gentle, purpose="this request would delete queues and exchanges"),
+        *_OPERATE, Need(WRITE, CLUSTER, unless=_is_unforced, purpose="this request would delete queues and exchanges"),
     ),
     "Admin.ListVirtualHosts": SIGNED_IN,  # it omits those that the caller may not use
     "Cluster.DescribeCluster": _SEE_CLUSTER,
@@ -269,14 +269,14 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
     "Monitoring.GetOverview": _SEE_CLUSTER,
     "Monitoring.GetHistory": (
-        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        Need(DESCRIBE, CLUSTER, unless=_names_a_resource),
         Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
     ),
     "Monitoring.ListTopicActivity": SIGNED_IN,
     "Monitoring.ListGroupActivity": SIGNED_IN,
     "Monitoring.ListQueueActivity": SIGNED_IN,
     "Monitoring.Explain": (
-        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        Need(DESCRIBE, CLUSTER, unless=_names_a_resource),
         _topic(DESCRIBE, "partition.topic"), Need(DESCRIBE, GROUP, "group", UnknownGroup),
         Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
     ),
@@ -356,8 +356,8 @@ class Authorizer:
         *,
         audit: AuditLog | None = None,
     ) -> None:
-        """Create the authorizer. `owners` ties producer ids to users; without it, no id has an owner. `image` returns
-        the current metadata.
+        """Create an authorizer that enforces `permissions`. `owners` records which user owns each producer id; without
+        it, ownership is not checked. `image` returns the current cluster metadata.
         """
         self.permissions = permissions
         self._image = image
@@ -393,7 +393,7 @@ class Authorizer:
             for field, name in names(request):
                 rights = self.permissions.rights(caller, need.resource, name)
                 if not rights & bit and not (need.unless and need.unless(request, caller, self._image())):
-                    self._audit_denial(method, caller, "PERMISSION_DENIED", _thing(need, name))
+                    self._audit_denial(method, caller, "PERMISSION_DENIED", _resource_label(need, name))
                     is_known = bool(rights & DESCRIBE) or self.permissions.has_seen(caller, need.resource, name)
                     raise _denial(caller, need, field, name, is_known=is_known)
         if method == PRODUCE and (producer := request.batch.header.producer_id):
@@ -407,8 +407,8 @@ class Authorizer:
             self._owners.check(caller, producer_id, field)
 
     async def own(self, caller: Caller, producer_id: int) -> int:
-        """Make `caller` the owner of a newly allocated producer id, or of a range that starts with it, and return the
-        id that the client must use.
+        """Register `caller` as the owner of a newly allocated producer id or range of ids, so that other users cannot
+        use it. Return the id that the client must use.
         """
         return (
             producer_id
@@ -470,7 +470,9 @@ class Authorizer:
         if self.audit is None or (caller.kind is CallerKind.NODE and method not in self._of_access):
             return
         checks = self._checks[method] or ()
-        resources = dict.fromkeys(_thing(need, name) for need, _, names in checks for _, name in names(request))
+        resources = dict.fromkeys(
+            _resource_label(need, name) for need, _, names in checks for _, name in names(request)
+        )
         event = AuditEvent(caller, _short(method), (*resources, *more), outcome)
         if outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
             self.audit.refused(event)
@@ -480,7 +482,8 @@ class Authorizer:
     # -- responses ---------------------------------------------------------------------------------------------------
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
-        """Await `answer`, the response to `request`, and remove the rows that `caller` may not describe.
+        """Await the response to `request`, and filter out the topics, groups and other resources that `caller` has no
+        permission to see.
 
         Raises PermissionDenied if the permission is revoked during the wait.
         """
@@ -590,7 +593,7 @@ def _keys_changed(method: str, request: Any, response: Any) -> tuple[str, ...]:
     return (f"access key {request.key_id}",) if method == full_name("Access.DeleteAccessKey") else ()
 
 
-def _thing(need: Need, name: str) -> str:
+def _resource_label(need: Need, name: str) -> str:
     return "cluster" if need.resource is CLUSTER else f"{need.resource.name.lower()} {name}"
 
 

@@ -99,7 +99,7 @@ class Quotas:
 
     def admit(self, client: str, method: str, size: int) -> None:
         """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
-        quota, wait_s = self._worst(client, method, _asked_of_request(method))
+        quota, wait_s = self._worst(client, method, _quotas_checked_for(method))
         if wait_s > 0:
             self.refused[quota] += 1
             self._note(client, quota)
@@ -117,7 +117,7 @@ class Quotas:
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
-        await self._wait_for_quota(client, method, _asked_of_request(method))
+        await self._wait_for_quota(client, method, _quotas_checked_for(method))
         self._take(client, method, size)
 
     def fetch_allowance(self, client: str) -> float:
@@ -170,7 +170,7 @@ class Quotas:
             self._charge(client, "produce_bytes_per_s", size)
 
     def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
-        """Return the name of the exceeded quota that takes longest to recover, and that time in seconds."""
+        """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0
@@ -213,8 +213,8 @@ class Quotas:
 
 
 class Allowance:
-    """Tracks the quota and memory use of a stream that rejects requests over a limit, instead of making them wait; see
-    ``StreamHandler.refuses``.
+    """Accounts for the client quota and the memory that one stream's in-flight requests use. It is for streams that
+    reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
     """
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
@@ -258,7 +258,7 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
 
 
 def client_at(host: str) -> str:
-    """Return the name that ``client_of`` gives an unnamed client at `host`, so that all listeners share its quota."""
+    """Return the name ("@" and the host) under which quotas apply to a client without a client id, on any listener."""
     return f"@{peer_host(host)}"
 
 
@@ -270,7 +270,7 @@ def _other_names(client: str) -> tuple[str, ...]:
     return f"@{host}", f"@ipv4:{host}"
 
 
-def _asked_of_request(method: str) -> tuple[str, ...]:
+def _quotas_checked_for(method: str) -> tuple[str, ...]:
     """Return the quotas that are checked before a call of `method`.
 
     Acknowledgements and other settlements skip the fetch quota, because their leases would expire while they wait.
