@@ -49,7 +49,7 @@ class AccessRule:
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
-    """A list of ACLs, with the settings that determine whether they apply."""
+    """A list of ACLs, together with whether the cluster enforces ACLs and which users are administrators."""
 
     rules: tuple[AccessRule, ...]
     """The rules, sorted by user, resource and name."""

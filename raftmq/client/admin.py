@@ -36,8 +36,8 @@ _OPTION_SYNONYMS = {
 
 
 class NoSettings(TypedDict):
-    """An empty type for ``**kwargs``, which lets type checkers report a misspelled topic setting. Each valid setting
-    has its own parameter.
+    """An empty ``TypedDict`` for ``**kwargs``, which makes type checkers reject unknown or misspelled topic
+    settings.
     """
 
 

@@ -251,7 +251,9 @@ class BlockingConsumer(Facade[Consumer]):
         return self._positions.get(partition, position)
 
     def trimmed(self, partition: int) -> int:
-        """Return how many offsets were skipped because their records had been removed. See `Consumer.trimmed`."""
+        """Return how many offsets were skipped because their records were deleted, for example by retention, before
+        they were read. See `Consumer.trimmed`.
+        """
         return self._inner.trimmed(partition)
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
@@ -331,7 +333,9 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
         return self._inner.position(topic, partition)
 
     def trimmed(self, topic: str, partition: int) -> int:
-        """Return how many records were removed before they could be read. See `GroupConsumer.trimmed`."""
+        """Return how many records were deleted, for example by retention, before this consumer could read them. See
+        `GroupConsumer.trimmed`.
+        """
         return self._inner.trimmed(topic, partition)
 
     def pause(self, *partitions: Partition) -> None:
@@ -434,8 +438,9 @@ _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_a
 
 
 def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
-    """Wrap `callback` so that it runs on its own thread. Coroutine functions and returned awaitables run on the
-    client's thread.
+    """Wrap a rebalance callback so that it runs on its own thread, and cannot block the client's event loop.
+
+    Coroutine functions and returned awaitables still run on the event loop.
     """
 
     async def call(partitions: Sequence[Partition]) -> None:

@@ -37,7 +37,7 @@ node.
 
 
 class _SurveyCollector:
-    """Collects each node's description of the cluster, to combine them into a `Survey` of the cluster's health."""
+    """Collects every node's view of the cluster, and merges the views into one health report (a `Survey`)."""
 
     def __init__(self, metadata: MetadataCache) -> None:
         self._metadata = metadata
@@ -78,7 +78,9 @@ class _SurveyCollector:
         return ""
 
     def reaching(self, node: int) -> NodeChannel:
-        """Return the channel to a node that has responded, preferring one that is connected to `node`."""
+        """Return the channel to a responsive node that can forward a request to `node`, preferring one connected to
+        it.
+        """
 
         def is_connected(asked: int) -> bool:
             view = self.views[asked].view
@@ -98,7 +100,7 @@ class _SurveyCollector:
 
 @dataclass(frozen=True, slots=True)
 class GivenUpDisk:
-    """A lost disk that a disaster recovery abandons. The cluster never accepts it again."""
+    """A lost disk that disaster recovery permanently excludes from the cluster."""
 
     node_id: int
     store_id: int
@@ -108,7 +110,7 @@ class GivenUpDisk:
 
 @dataclass(frozen=True, slots=True)
 class GroupRecovery:
-    """Describes how a disaster recovery restores one partition. An empty `topic` stands for the cluster metadata."""
+    """The disaster recovery plan for one partition or, if `topic` is empty, for the controller's Raft group."""
 
     topic: str
     partition: int
@@ -210,7 +212,8 @@ class Cluster(ClientPart):
     async def raise_version(
         self, version: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> ClusterVersion:
-        """Finalize an upgrade now, instead of waiting for the cluster version to rise automatically.
+        """Finalize a rolling upgrade by raising the cluster's data format version now, instead of waiting for it to
+        rise automatically.
 
         The cluster uses `version` (see ``ClusterVersion.hold``) from then on, and no node can be downgraded to a
         release that does not support it. Nothing happens if the cluster already uses `version`.
@@ -304,13 +307,15 @@ class Cluster(ClientPart):
         return await self._begin(lambda node: node.cluster.Balance, request, timeout_ms)
 
     async def operations(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[OperationDescription, ...]:
-        """Return all running operations and the most recently finished ones, oldest first."""
+        """Return the running and recently finished cluster operations, such as drains and replica moves, oldest
+        first.
+        """
         request = cluster_pb2.ListOperationsRequest()
         response = await self._read(lambda node: node.cluster.ListOperations, request, timeout_ms)
         return tuple(convert.operation(operation) for operation in response.operations)
 
     async def operation(self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> OperationDescription:
-        """Return the current state of an operation. Raises UnknownOperation."""
+        """Return the state of a cluster operation, such as a node drain or a replica move. Raises UnknownOperation."""
         request = checked(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
         response = await self._read(lambda node: node.cluster.GetOperation, request, timeout_ms)
         return convert.operation(response.operation)
@@ -318,7 +323,8 @@ class Cluster(ClientPart):
     async def cancel_operation(
         self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Cancel an operation. No further step starts, and steps in progress are rolled back where possible.
+        """Cancel a cluster operation, such as a node drain. Steps in progress are rolled back where possible, and no
+        further step starts.
 
         Raises UnknownOperation, and PreconditionFailed if the operation has already finished.
         """
@@ -333,7 +339,7 @@ class Cluster(ClientPart):
         timeout_ms: int,
         told: Callable[[OperationDescription], object] = lambda operation: None,
     ) -> OperationDescription:
-        """Wait until an operation has finished, and return it. Its state shows how it ended.
+        """Wait until a cluster operation, such as a node drain, has finished, and return its final state.
 
         The operation is polled every 0.25 s, and `told` is called with each result. Raises UnknownOperation, and
         DeadlineExceeded after `timeout_ms`, in which case the operation keeps running.
@@ -353,7 +359,9 @@ class Cluster(ClientPart):
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def recover(self, plan_id: str = "", *, timeout_ms: int = RECOVERY_TIMEOUT_MS) -> RecoveryPlan:
-        """Plan the recovery of Raft groups that permanently lost a majority of their replicas, or apply plan `plan_id`.
+        """Recover Raft groups that have permanently lost a majority of their replicas.
+
+        Without `plan_id`, this only returns a plan. With it, this applies that plan.
 
         Applying a plan gives up the data that existed only on the lost disks. Raises PreconditionFailed if a lost node
         is alive, or if the plan is out of date.
@@ -416,8 +424,9 @@ class Backups(ClientPart):
         return response.last_index
 
     async def read_log(self, group_id: int, first: int, last: int, max_bytes: int = 0) -> tuple[bytes, int]:
-        """Return the Raft log entries from index `first` on, and the log's start index. No entries are returned if the
-        log starts after `first`.
+        """Read the entries of a Raft log from index `first` on, and return them with the log's start index.
+
+        No entries are returned if the log starts after `first`.
         """
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
         response: backup_pb2.ReadLogResponse = await self._router.to_any(
@@ -467,5 +476,5 @@ class Backups(ClientPart):
 
 
 def _another_may(error: RaftmqError) -> bool:
-    """Whether another node may succeed with the read that failed with `error` on this node."""
+    """Return whether a read that failed with `error` on one node is worth retrying on another node."""
     return may_retry_read(error) or isinstance(error, (DataLoss, Unavailable))

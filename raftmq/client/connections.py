@@ -14,7 +14,7 @@ ConnectionProtocol = Literal["grpc", "kafka", "amqp", "sqs"]
 
 @dataclass(frozen=True, slots=True)
 class ConsumerDescription:
-    """A connection's subscription to a queue, or its reading of a topic."""
+    """One consumer on a client connection: the queue or topic that it reads, and its unacknowledged messages."""
 
     topic: str
     group: str
@@ -34,7 +34,7 @@ class ConsumerDescription:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionDescription:
-    """A client's connection to one node."""
+    """A client's connection to one node, as listed by `Connections.list`."""
 
     id: str
     node_id: int
@@ -59,7 +59,7 @@ class ConnectionDescription:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionList:
-    """The result of `Connections.list`."""
+    """One page of the cluster's client connections, as returned by `Connections.list`."""
 
     connections: tuple[ConnectionDescription, ...]
     total: int
@@ -82,7 +82,7 @@ class Connections(ClientPart):
         skip: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ConnectionList:
-        """Return up to `limit` (at most 1,000) connections, starting with the oldest unacknowledged message.
+        """Return up to `limit` (at most 1,000) connections, those with the oldest unacknowledged messages first.
 
         `topic` and `group` select the connections that consume them. `containing` is text to find in a connection's id,
         address, user, client name or consumed queues.

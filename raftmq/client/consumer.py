@@ -160,7 +160,8 @@ class Consumer:
         return after if after < self._batch_end else max(after, fetcher.position)
 
     def trimmed(self, partition: int) -> int:
-        """Return how many offsets were skipped because their records had been removed.
+        """Return how many offsets were skipped because their records were deleted, for example by retention, before
+        they were read.
 
         This is 0 unless ``on_trimmed="earliest"``.
         """
@@ -185,8 +186,8 @@ class Consumer:
         return self._last
 
     def _note_position(self, end: int = 0) -> None:
-        """Update the current partition's position to just after the last record returned, or to `end` if that is
-        higher.
+        """Advance the consumer's position in the current partition past the last record returned, and at least to
+        `end`.
         """
         if self._current is not None and self._last is not None:
             self._current.position = max(self._current.position, self._last.offset + 1, end)
@@ -348,7 +349,9 @@ class Consumer:
 
 
 def _position_of(offsets: PartitionOffsets) -> int:
-    """Return the offset for the requested time. Raises Unimplemented if the leader cannot look it up."""
+    """Return the offset that a lookup by timestamp found. Raises Unimplemented if the leader is too old for such
+    lookups.
+    """
     if offsets.offset_appended_at is None:
         raise Unimplemented("the partition's leader runs a release that does not support lookups by time")
     return offsets.offset_appended_at

@@ -229,7 +229,7 @@ class GroupConsumer:
         """
         self._affinity.check()
         if self._transaction_reads is not None:
-            raise PreconditionFailed("an open transaction is committing this consumer's offsets")
+            raise PreconditionFailed("cannot commit while an open transaction manages this consumer's offsets")
         if offsets is None:
             is_late = self._hand is not None and self._hand.is_lost
             raise_first(await self._commits.commit(self._given(), metadata))
@@ -321,7 +321,8 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """Return whether the records before the offset `after` may be passed to the application now.
+        """Return whether the records up to the offset `after` may be delivered, which for at-most-once delivery
+        requires a successful offset commit first.
 
         In commit mode "before", commit that offset first.
         """
@@ -385,7 +386,7 @@ class GroupConsumer:
                 await self._commits.commit_afterwards(unsettled)
 
     def _unsettled(self, has_overslept: bool) -> list[Owned]:
-        """Return the partitions that may need a commit after the membership has ended.
+        """Return the partitions whose processed offsets may still be uncommitted because the group session expired.
 
         Without that commit, an application that blocks the event loop for a whole session and then exits would repeat
         the same work on every run.
@@ -430,7 +431,9 @@ class GroupConsumer:
     # -- rebalancing -----------------------------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
-        """Revoke and assign partitions to match the assignment, one change at a time."""
+        """Run the loop that stops and starts reading partitions until they match the coordinator's latest
+        assignment.
+        """
         while True:
             self._due.clear()
             try:
@@ -525,7 +528,7 @@ class GroupConsumer:
                 self._due.set()
                 return  # some partitions were revoked in the meantime, so check again
             if not self._membership.is_valid:
-                raise StaleMember("the session may have expired: the partitions may belong to other members by now")
+                raise StaleMember("the group session may have expired, so other members may own the partitions now")
             if self._settings.commit == "none":
                 self._ends = None  # partitions that are assigned later were read by other members until then
             for key in new:
@@ -584,13 +587,15 @@ class GroupConsumer:
     # -- for transactions ------------------------------------------------------------------------------------------
 
     def _begin_transaction(self) -> None:
-        """Tie the current record and all following ones to a transaction. They count as processed when it commits."""
+        """Begin tracking consumed records, including the current one, for a transaction. They count as processed only
+        when it commits.
+        """
         self._affinity.check()
         if self._settings.commit not in ("after", "manual"):
             text = f'commit="{self._settings.commit}" cannot be used with transactions: remove it'
             raise InvalidArgument(text, field="consumer")
         if self._transaction_reads is not None:
-            raise PreconditionFailed("another open transaction is committing this consumer's offsets")
+            raise PreconditionFailed("this consumer is already in use by another open transaction")
         self._transaction_reads = TransactionReads()
         if self._hand is not None:
             self._transaction_reads.add(self._hand, self._after_hand)

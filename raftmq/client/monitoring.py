@@ -36,7 +36,7 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class RecordEvent:
-    """One event in the history of a record."""
+    """One event in the history of a record, such as its append, a delivery or an acknowledgement."""
 
     kind: str
     """One of appended, read, delivered, acknowledged, released, failed, parked, redriven, cancelled and dropped. The
@@ -53,7 +53,7 @@ class RecordEvent:
 
 @dataclass(frozen=True, slots=True)
 class RecordTrace:
-    """The history of a record."""
+    """The events in the life of one record, from its append to its deliveries and acknowledgements."""
 
     events: tuple[RecordEvent, ...]
     incomplete_after_ms: int | None
@@ -100,7 +100,7 @@ class Monitoring(ClientPart):
         return await self._explain(checked(monitoring_pb2.ExplainRequest)(node_id=node_id))
 
     async def explain_operation(self, operation_id: int) -> Explanation:
-        """Explain what a cluster operation is waiting for. Raises UnknownOperation."""
+        """Explain what a cluster operation, such as a node drain, is waiting for. Raises UnknownOperation."""
         return await self._explain(checked(monitoring_pb2.ExplainRequest)(operation_id=operation_id))
 
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:

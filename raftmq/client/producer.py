@@ -208,10 +208,10 @@ class Producer:
         self._refresh_topic()
         check_are_records(records)
         if partition is None and expected_offset is not None:
-            raise InvalidArgument("an expected offset requires a partition", field="partition")
+            raise InvalidArgument("expected_offset requires an explicit partition", field="partition")
         checked(broker_pb2.ProduceRequest)(expected_offset=expected_offset)  # raises here, in the caller's task
         if partition is None and any(record.key is not None for record in records):
-            raise InvalidArgument("a batch of records with keys needs a partition", field="partition")
+            raise InvalidArgument("a batch with keyed records requires an explicit partition", field="partition")
         if partition is None or (self._needs_keys and any(record.key is None for record in records)):
             partition = self._keyless()
         sender = self._sender(partition)
@@ -285,15 +285,17 @@ class Producer:
     # -- inside
 
     def _present_context(self) -> object:
-        """Return the caller's tracing context, or None. `BlockingProducer.post` saves it with each record for
-        `_enqueue_in`.
+        """Capture the caller's tracing context for a record that is enqueued later. Without tracing, this returns
+        None.
         """
         return None
 
     def _enqueue_in(
         self, _: object, /, *record: Any, **schedule: Any
     ) -> Coroutine[Any, Any, asyncio.Future[RecordReceipt]]:
-        """Enqueue a record from `BlockingProducer.post`. A traced producer uses the tracing context of that call."""
+        """Enqueue a record on behalf of another thread. The traced subclass uses that thread's captured tracing
+        context.
+        """
         return self.enqueue(*record, **schedule)
 
     def _append_plain(

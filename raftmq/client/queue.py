@@ -205,7 +205,7 @@ class QueueWorker:
             return None
 
     async def polled(self, timeout_ms: int) -> None:
-        """Wait until a message is available, every partition has reported that it has none, or `timeout_ms` passes.
+        """Wait until a message is available, all partitions have been polled and found empty, or `timeout_ms` passes.
 
         Call this before `get` to take existing messages without waiting for new ones.
         """
@@ -265,7 +265,7 @@ class QueueWorker:
         UNKNOWN needs no handling: if the call was not applied, the messages are redelivered.
         """
         if len({message.partition for message in messages}) != 1:
-            raise InvalidArgument("must be at least one message, all from the same partition", field="messages")
+            raise InvalidArgument("must contain at least one message, all from the same partition", field="messages")
         return await ack_and_publish(messages, records, processed_keys, acks)
 
     # -- start and stop ----------------------------------------------------------------------------------------------
@@ -406,7 +406,7 @@ class QueueWorker:
         self._changed.set()
 
     async def _wait_at(self, partition: int, count: int) -> int:
-        """Poll a partition until it returns messages, and return how many it returned.
+        """Long-poll a partition until messages arrive, and return their number.
 
         Returns 0 if the application no longer asks for any, so that other workers get the next messages.
         """
@@ -440,7 +440,7 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Buffer the received messages, and return the surplus that the application will not need soon."""
+        """Add received messages to the prefetch buffer, and return those that do not fit, for the caller to release."""
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()
@@ -480,7 +480,7 @@ class QueueWorker:
             poll.cancel()
 
     async def _poll_while_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
-        """Poll once, waiting for as long as the group is paused, and return the messages.
+        """Send a Receive request and return its messages. While the queue group is paused, keep retrying.
 
         A pause does not count towards ``unavailable_timeout_ms``. Retries reuse the attempt id, so they recover the
         messages of a lost response.
@@ -553,8 +553,7 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Give up this worker's place in a queue group with a single active consumer, so that the next one takes over
-        now.
+        """Resign from a queue group with a single active consumer, so that the next worker takes over immediately.
 
         If this fails, the next worker takes over a few seconds later.
         """
@@ -614,7 +613,10 @@ class ReceiveCalls:
 
 
 class _Reservation:
-    """Reserves prefetch capacity for one poll, until `end`, or for RESERVED_MS if the partition does not respond."""
+    """Reserves space in the prefetch buffer for the messages of one Receive request.
+
+    The reservation lasts until `end` is called, or for RESERVED_MS if the partition does not respond.
+    """
 
     def __init__(self, worker: QueueWorker, messages: int) -> None:
         self._worker = worker

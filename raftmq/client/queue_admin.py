@@ -396,7 +396,9 @@ class Queues(ClientPart):
         processed_keys: Sequence[bytes] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> SettledTokens:
-        """Settle 1 to 10,000 messages by their tokens (`QueueMessage.token`). Any process can do this.
+        """Acknowledge, release, retry or dead-letter 1 to 10,000 messages by their tokens (`QueueMessage.token`).
+
+        Any process can do this, not only the one that received them.
 
         `verdict` names a method of `QueueMessage`, and the other arguments mean the same as there. Raises
         InvalidArgument, UnknownQueueGroup, and the last error if no partition responded.
@@ -449,7 +451,7 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Redriven, ...]:
-        """Redeliver the parked messages that match every filter, up to `max_messages` per partition.
+        """Redeliver the dead letters (parked messages) that match every filter, up to `max_messages` per partition.
 
         At most `rate_per_s` are redriven per second, or all at once if it is 0. With `dry_run`, they are only counted.
         Pass `PeekedMessage.topic_id` along with `offsets`, so that the call raises UnknownTopic if the topic has been
@@ -498,7 +500,7 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Dropped, ...]:
-        """Remove the parked messages that match every filter from the group, up to `max_messages` per partition.
+        """Discard the dead letters (parked messages) that match every filter, up to `max_messages` per partition.
 
         The records stay in the topic. With `dry_run`, they are only counted. See `redrive` for `topic_id` and the
         errors.
@@ -568,7 +570,7 @@ class Queues(ClientPart):
     async def purge(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> int:
-        """Discard the group's messages that are neither leased nor parked, and return their number.
+        """Discard the queue group's messages, except those in flight and dead letters, and return their number.
 
         The records stay in the topic. An empty `partitions` selects all. Raises UnknownQueueGroup, ClusterTooOld, and
         the error of a partition that failed, in which case others may have been purged.
@@ -613,7 +615,7 @@ class Queues(ClientPart):
     async def resume(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
-        """Close the circuit breaker in `partitions`, or in all partitions if that is empty.
+        """Resume delivery after a queue group's circuit breaker has opened, in `partitions` or, by default, in all.
 
         Raises UnknownQueueGroup, UnknownPartition, and the error of a partition that failed.
         """
@@ -632,7 +634,7 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Cancel the delivery of a record that waits for its `deliver_at_ms`, to `group` or, if that is empty, to all.
+        """Cancel the delivery of a scheduled record that is not due yet. An empty `group` selects all queue groups.
 
         Pass the receipt's `topic_id`, so that the call raises UnknownTopic if the topic has been deleted and recreated.
 

@@ -58,7 +58,7 @@ class KeyOrder(Protocol):
 
 
 def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
-    """Decorate a method such as `ack` or `retry` so that the message records that the application has called it.
+    """Decorate a method such as `ack` or `retry` so that a call is remembered even if it is never awaited.
 
     If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
     park would be acknowledged.
@@ -293,7 +293,9 @@ class QueueMessage:
         return result
 
     def _closed(self) -> None:
-        """Finish a message that was acknowledged or parked, and let the next one with its key proceed."""
+        """Mark an acknowledged or dead-lettered message as settled, and make the next message with its key
+        available.
+        """
         run, self._key_run = self._key_run, None
         self.settled()
         if run is not None:
@@ -356,7 +358,7 @@ class QueueMessage:
 
     @property
     def _has_pending_settlement(self) -> bool:
-        """Whether the application has requested a settlement that has not run yet or was rejected."""
+        """Whether the application called a method such as `ack` or `retry` that has not run yet, or that failed."""
         return self._requested is not None or self._settle_error is not None
 
     async def _find_settle_error(self) -> RaftmqError | None:
@@ -427,7 +429,7 @@ async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
 
 
 def _is_over(error: BaseException) -> bool:
-    """Return whether this worker may have lost its messages after a settlement failed with `error`."""
+    """Return whether a failed settlement may have ended the lease: it expired, or the request may have been applied."""
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 

@@ -108,7 +108,7 @@ class OutcomeTracker:
 
 
 async def past_quotas(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """Run `attempt`, and retry it after quota errors for as long as necessary. Readers use this."""
+    """Run `attempt`, and keep retrying it without a time limit while it fails with QuotaExceeded."""
     while True:
         try:
             return await attempt()
@@ -122,7 +122,7 @@ def may_retry_read(error: RaftmqError) -> bool:
 
 
 def may_retry_receive(error: RaftmqError) -> bool:
-    """Return whether a Receive request is retried after `error`. A paused queue group is left to the caller."""
+    """Return whether to retry a Receive request after `error`. QueuePaused is not retried, as the caller handles it."""
     return may_retry_read(error) and not isinstance(error, QueuePaused)
 
 

@@ -222,7 +222,7 @@ class Table(Mapping[K, V]):
             except Exception as error:
                 at = f"{record.topic}/{record.partition}@{record.offset}"
                 raise InvalidArgument(
-                    f"the key {record.key!r} at {at} cannot be read: {error!r}", field="key"
+                    f"the key {record.key!r} at {at} cannot be decoded: {error!r}", field="key"
                 ) from error
             if have_others and self._is_older(key, record):
                 continue

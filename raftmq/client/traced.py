@@ -42,7 +42,7 @@ def _tracing() -> Tracing:
 
 
 class _SendSpan:
-    """A "send" span, shared by the records that one application span sends before the first of them is acknowledged.
+    """A tracing span for sending records. Records with the same parent span share it until one of them is acknowledged.
 
     These records have identical headers, which are built once and compress well.
     """
@@ -181,7 +181,7 @@ class TracedProducer(Producer):
         return send_span
 
     def _with_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
-        """Return the records with `more` headers, or unchanged if that would push the batch over the topic's limit."""
+        """Return the records with the trace headers `more` added, or unchanged if the batch would then be too large."""
         check_are_records(records)
         traced = with_headers(records, more)
         return traced if sum(map(_size, traced)) <= self._max_record_bytes else records

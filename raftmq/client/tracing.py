@@ -204,7 +204,9 @@ def _about(records: Sequence[Received], group: str) -> dict[str, Any]:
 
 
 def about_record(topic: str, partition: int, offset: int) -> dict[str, Any]:
-    """Return the span attributes that identify a record, as the console and the command line name it."""
+    """Return the span attributes that identify a record: its offset, and an id of the form
+    ``topic/partition@offset``.
+    """
     return {"messaging.message.id": f"{topic}/{partition}@{offset}", "messaging.raftmq.message.offset": offset}
 
 
@@ -236,7 +238,7 @@ def with_headers(records: Sequence[NewRecord], more: Headers) -> Sequence[NewRec
 
 
 def with_work(records: Sequence[NewRecord]) -> Sequence[NewRecord]:
-    """Add the trace context of the message being processed to the records that are published with its ack.
+    """Add the trace headers of the message being processed to the records that ``ack_and_publish`` publishes.
 
     A repeated call gives the same records, because nodes reject different records for the same message.
     """
@@ -246,7 +248,9 @@ def with_work(records: Sequence[NewRecord]) -> Sequence[NewRecord]:
 
 
 def processing(work: Received | ConsumedBatch, group: str = "") -> AbstractContextManager[object]:
-    """Implement `Consumer.processing`. A queue message supplies its own `group`."""
+    """Return a context manager that traces the processing of a record, batch or queue message, if tracing is
+    enabled.
+    """
     tracing = find()
     if tracing is None:
         return nullcontext()

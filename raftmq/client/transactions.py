@@ -174,7 +174,9 @@ class Transaction:
                 self._consumer._end_transaction(is_committed=is_committed)
 
     async def _finish(self) -> None:
-        """Commit, or raise the error that prevented it."""
+        """Wait for the transaction's records, offsets and acknowledgements to be stored, and commit. On an error,
+        abort.
+        """
         self._user.seal()
         work = [self._user.delivered()]
         if self._consumer is not None:

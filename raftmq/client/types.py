@@ -42,7 +42,7 @@ def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
 
 
 class Acks(Enum):
-    """Determines when the leader acknowledges a batch."""
+    """How durable a batch must be before the leader acknowledges it, like Kafka's ``acks`` setting."""
 
     ALL = types_pb2.ACKS_ALL
     """The batch is committed, and durable on every replica that is in sync. The default."""
@@ -63,7 +63,7 @@ class Compression(Enum):
 
 
 class Isolation(Enum):
-    """Determines which records a consumer may read. The two levels differ only for transactional records."""
+    """A consumer's isolation level. Both values mean read committed: open and aborted transactions are hidden."""
 
     COMMITTED = types_pb2.ISOLATION_LEVEL_UNSPECIFIED
     READ_COMMITTED = types_pb2.ISOLATION_LEVEL_READ_COMMITTED
@@ -187,8 +187,10 @@ class ConsumedRecord(NamedTuple):
 
 @lru_cache(1024)
 def record_class(topic_id: int) -> type[ConsumedRecord]:
-    """Return the class for the records of one topic. Keeping the id in the class costs nothing per record, and programs
-    can still unpack a record into its nine fields."""
+    """Create a subclass of `ConsumedRecord` that has `topic_id` as a class attribute.
+
+    This costs no memory per record, and programs can still unpack a record into its nine fields.
+    """
 
     def reduce(record: ConsumedRecord) -> tuple[object, ...]:
         return ConsumedRecord, tuple(record)

@@ -76,7 +76,7 @@ async def test_who_reads_is_told_that_a_callback_was_cancelled() -> None:
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
-        with pytest.raises(RaftmqError, match="was awaiting was cancelled"):
+        with pytest.raises(RaftmqError, match="a task that it awaited was cancelled"):
             await anext(member)
 
 
@@ -103,7 +103,7 @@ async def test_going_back_is_refused_and_not_passed_over() -> None:
 @pytest.mark.parametrize(
     ("offsets", "metadata", "error", "field", "said"),
     [
-        ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "is not assigned orders/1"),
+        ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "is not assigned partition orders/1"),
         ({KEY: -1}, "", InvalidArgument, "offsets", "orders/0 at -1"),
         ({KEY: "7"}, "", InvalidArgument, "offsets", "orders/0 at '7'"),
         ({KEY: 1}, "ä" * 2_049, InvalidArgument, "metadata", "4098 bytes in UTF-8, but the limit is 4096"),

@@ -175,7 +175,7 @@ async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: FakeCluster, 
 async def test_a_key_that_cannot_be_read_is_named(cluster: FakeCluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
-    with pytest.raises(errors.InvalidArgument, match=r"key b'\\xff' at t/0@0 cannot be read"):
+    with pytest.raises(errors.InvalidArgument, match=r"key b'\\xff' at t/0@0 cannot be decoded"):
         async with client.table("t", key=str):
             pass
 

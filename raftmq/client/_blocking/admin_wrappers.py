@@ -41,7 +41,9 @@ class Outer(Protocol):
 
     @property
     def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
-        """The function that waits for a coroutine's result. Raises RuntimeError if the object is not open."""
+        """The function that runs a coroutine on the client's event loop thread and blocks until it returns. Raises
+        RuntimeError if this object is not open.
+        """
 
 
 def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
@@ -353,7 +355,7 @@ class BlockingMessage:
 
     @property
     def inner(self) -> QueueMessage:
-        """The underlying asynchronous message, which belongs to the client's thread."""
+        """The wrapped asynchronous `QueueMessage`. Use it only on the client's event loop thread."""
         return self._inner
 
     @property

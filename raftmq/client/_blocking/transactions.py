@@ -38,7 +38,10 @@ class BlockingTransaction(Facade[Transaction]):
     commit_offsets = waited(Transaction.commit_offsets)
 
     def __init__(self, thread: LoopThread, inner: Transaction, reading: Sequence[Waited[Any]]) -> None:
-        """Wrap the asynchronous transaction `inner`. `reading` holds the blocking iterators over its consumer."""
+        """Wrap the asynchronous transaction `inner`.
+
+        `reading` holds the blocking iterators of the consumer whose offsets the transaction commits.
+        """
         super().__init__(thread, inner)
         self._reading = reading
         self._posts: deque[_PostedRecord] = deque()
@@ -112,7 +115,7 @@ class BlockingTransaction(Facade[Transaction]):
                 await posted.producer._enqueue_in(posted.context, *posted.record, **posted.schedule)
             except RaftmqError as error:
                 self._inner._fail(error)
-            except Exception as error:  # noqa: BLE001  such as a priority that is no number
+            except Exception as error:  # noqa: BLE001  such as a priority that is not a number
                 self._inner._fail(InvalidArgument(f"{error!r}", field="value"))
             self._posts.popleft()
 

@@ -89,7 +89,7 @@ class Owned:
 
     @property
     def settled(self) -> int:
-        """The offset up to which this member has processed the partition, regardless of any open transaction."""
+        """The offset up to which this member has processed the partition, excluding records in an open transaction."""
         return self.done if self.held is None else self.held
 
     def stays(self, wanted: int | None) -> bool:
@@ -101,12 +101,15 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """Return the position after the next record, or the end of its batch if it is the batch's last record."""
+        """Return the consumer's position after it processes the next record: that record's offset plus one, or the end
+        offset of the batch if it is the batch's last record.
+        """
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
-        """Load the next fetched batch if necessary, and return whether a record is ready. Raises the error that stopped
-        the fetcher.
+        """Return whether a record is ready for the application, loading the next fetched batch if necessary.
+
+        If fetching has failed, this raises the fetch error.
         """
         if self.pending:
             return True
@@ -168,7 +171,7 @@ class Pauses:
 def expect_read(
     partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
 ) -> None:
-    """Raise StaleMember, as the coordinator would, for a partition that is not assigned to this member.
+    """Check that this member may commit offsets for `partitions`. Raises StaleMember if one is not assigned to it.
 
     This includes the partition of the current record (`hand`) if the member has lost and regained it since reading the
     record, because it may now belong to another topic of the same name. `topic_ids` has the topics that the offsets
@@ -179,7 +182,7 @@ def expect_read(
             raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
         is_older = hand is not None and hand.key == key and hand.is_lost
         if key not in owned or owned[key].is_lost or is_older:
-            raise StaleMember(f"this consumer is not assigned {key[0]}/{key[1]}", field="offsets")
+            raise StaleMember(f"this consumer is not assigned partition {key[0]}/{key[1]}", field="offsets")
 
 
 Ends = Mapping[int, Mapping[int, int | None]]
@@ -189,7 +192,9 @@ Ends = Mapping[int, Mapping[int, int | None]]
 async def _bounds(
     router: Router, settings: GroupSettings, topic: str, topic_id: int, partitions: Sequence[int]
 ) -> tuple[dict[int, PartitionOffsets], RaftmqError | None]:
-    """Return the offset bounds of the partitions that have a leader, and the error for the others, if any."""
+    """Return the start and end offsets of the partitions whose leaders responded, and the retriable error of the
+    remaining partitions, or None.
+    """
     bounds: dict[int, PartitionOffsets] = {}
     within_ms = min(settings.timeout_ms, BEGIN_WITHIN_MS)
     try:
@@ -272,7 +277,7 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
     except asyncio.CancelledError as error:
         if is_cancelled():
             raise
-        raise RuntimeError("an operation that a consumer callback was awaiting was cancelled") from error
+        raise RuntimeError("a consumer callback failed because a task that it awaited was cancelled") from error
 
 
 def offsets_of(given: object) -> Mapping[Partition, int]:
@@ -286,7 +291,9 @@ def offsets_of(given: object) -> Mapping[Partition, int]:
 
 
 def topic_ids_of(given: object) -> Assignment:
-    """Return the id of the topic that a record was read from, by partition. Plain offsets name no topic id."""
+    """Return ``{(topic, partition): topic id}`` if `given` is a consumed record, or {} if it is a mapping of
+    offsets.
+    """
     if isinstance(given, ConsumedRecord) and given.topic_id:
         return {(given.topic, given.partition): given.topic_id}
     return {}
@@ -316,7 +323,10 @@ class Commits:
         self._one = asyncio.Lock()
 
     async def fetch(self, partitions: Assignment) -> None:
-        """Read the committed offsets of `partitions` into `committed`. Raises UnknownMember and the like."""
+        """Fetch the group's committed offsets for `partitions` from the coordinator, and cache them in `committed`.
+
+        Raises the coordinator's error, such as UnknownMember.
+        """
         self._topic_ids.update(partitions)
         await self._learn(partitions)
 
@@ -339,8 +349,9 @@ class Commits:
     async def commit(
         self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
     ) -> dict[Partition, RaftmqError]:
-        """Commit the offsets that are higher than the committed ones, or that are equal and carry metadata. Return the
-        errors by partition.
+        """Commit `offsets` for this group member, and return the error of each partition that was rejected.
+
+        An offset is sent only if it is higher than the committed one, or is equal to it and carries metadata.
 
         Raises an error that rejected all offsets: UnknownMember, StaleMember, or the last error after the timeout. An
         error's outcome covers all attempts.
@@ -426,7 +437,7 @@ class Commits:
             try:
                 await self.commit(done())
             except (UnknownMember, StaleMember, FencedMember, NotFound):
-                continue  # the answer to the next heartbeat says what this member may read
+                continue  # the next heartbeat response says what this member may read
             except RaftmqError as error:
                 if not error.retriable:
                     raise
@@ -450,7 +461,9 @@ async def commit_outside(
     timeout_ms: int,
     transaction: types_pb2.Transaction | None = None,
 ) -> dict[Partition, RaftmqError]:
-    """Commit offsets for a non-member, optionally in `transaction`, and return the errors of rejected offsets.
+    """Commit offsets for a consumer group without joining it, and return the error of each rejected partition.
+
+    If `transaction` is given, the commit is part of it.
 
     If the whole request fails, this raises GroupNotEmpty, InvalidArgument, or the last error after the timeout.
     Outcomes cover all attempts.
@@ -467,7 +480,7 @@ async def commit_outside(
 async def commit_for_readers(
     calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
-    """Commit offsets from outside the group, as `commit_outside` does, even if the group has active members.
+    """Commit offsets for a consumer group without joining it, even if the group has active members.
 
     Each offset is then committed on behalf of the member that reads the partition, because only that member may commit
     it. The member continues reading at its own offset.

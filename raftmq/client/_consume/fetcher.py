@@ -155,11 +155,13 @@ class PartitionFetcher:
         return self.position >= end or (self._fetch_offset >= end and not self._ready)
 
     def has_answered(self, since: float) -> bool:
-        """Return whether a batch is ready, or the partition has responded after `since` on the event loop's clock."""
+        """Return whether a fetched batch is ready, or a fetch response has arrived after the event loop time
+        `since`.
+        """
         return bool(self._ready) or self._heard_at > since
 
     def take(self) -> ConsumedBatch | None:
-        """Return the next fetched batch with all of its record objects built, or None if no batch is ready."""
+        """Remove and return the next fetched batch with its records decoded, or None if no batch is ready."""
         fetched = self.take_fetched()
         if fetched is None:
             return None
@@ -167,7 +169,7 @@ class PartitionFetcher:
         return ConsumedBatch(self.topic, self.partition, records, fetched.next_offset, fetched.high_watermark)
 
     def take_fetched(self) -> FetchedBatch | None:
-        """Return the next batch, or None if none is ready.
+        """Remove and return the next fetched batch, whose record objects are created lazily, or None if none is ready.
 
         After the last batch, raise the error that stopped fetching.
         """
@@ -273,8 +275,9 @@ class PartitionFetcher:
             sentries.remove(post)
 
     def _adapt(self, size: int) -> None:
-        """Adjust the size of the next fetch after a response of `size` bytes. All partitions share the connection, so
-        on a slow one each requests only a little at a time, and all of them make progress.
+        """Adjust the byte limit of the next fetch to the connection's speed, after a response of `size` bytes.
+
+        All partitions share the connection. On a slow one, small fetches let all of them make progress.
         """
         if size >= self._fetch_bytes // 2:
             factor = 2.0 if self._took_s < SOON_S / 2 else SOON_S / max(self._took_s, SOON_S)
@@ -396,7 +399,7 @@ class PartitionFetcher:
 
 
 async def stop(fetchers: Iterable[PartitionFetcher]) -> None:
-    """Stop all fetchers at once, also if the caller is cancelled meanwhile, and return when they have ended."""
+    """Cancel all fetchers, and wait for them to end. They are all stopped even if the caller is cancelled."""
     ending = [task for task in [fetcher.stop() for fetcher in fetchers] if task is not None]
     if ending:
         await asyncio.wait(ending)

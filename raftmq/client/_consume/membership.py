@@ -58,8 +58,10 @@ class CoordinatorCalls:
         judge: RetryCheck = lambda error: error.retriable,
         doubt: OutcomeTracker | None = None,
     ) -> Reply:
-        """Send a request to the coordinator, and retry it while the predicate `judge` accepts the error. Each attempt
-        may take `attempt_ms`, and all of them `timeout_ms`.
+        """Send a request to the group coordinator, with retries, and return the response.
+
+        `judge` returns whether an error is retried. Each attempt may take `attempt_ms`, and all attempts together
+        `timeout_ms`.
 
         An error's outcome covers all attempts. `doubt` records whether any failed attempt may have been applied.
         """
@@ -135,7 +137,7 @@ class MemberSettings:
 
 
 class MembershipOwner(Protocol):
-    """The callbacks by which a `Membership` drives its consumer. None of them blocks."""
+    """The non-blocking callbacks that notify a group consumer of new assignments, lost partitions and fatal errors."""
 
     def _take_assignment(self, partitions: Assignment) -> None: ...
     def _lose(self) -> None: ...
@@ -325,8 +327,7 @@ class Membership:
         return max(0.0, self._valid_until - asyncio.get_running_loop().time())
 
     def _late_s(self, planned_s: float | None) -> float:
-        """Return the seconds since the current heartbeat was sent if a blocked event loop has made it overdue, or else
-        0.
+        """Return the age of the current heartbeat in seconds if a blocked event loop made it overdue, and 0 otherwise.
 
         `planned_s` is the longest wait that was planned for the heartbeat.
         """
@@ -386,7 +387,7 @@ class Membership:
             self._forget()
 
     def _rejoin(self) -> None:
-        """Rejoin under a new member id. The partitions of the old id may belong to other members."""
+        """Rejoin the group under a new member id, and forget the old assignment, which other members may own by now."""
         self.member_id, self.epoch, self._is_doubtful = self.new_id(), 0, False
         self._forget()
 

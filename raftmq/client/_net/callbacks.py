@@ -45,8 +45,10 @@ class ThreadPerCallExecutor(Executor):
 
 
 async def in_thread(work: Callable[[], R], pool: Executor) -> R:
-    """Run `work` on a thread of `pool`, and wait for it to finish. Cancelling the task does not interrupt it, and takes
-    effect at the task's next step. Raises whatever `work` raises, including SystemExit.
+    """Run `work` on a thread of `pool`, and return its result or raise its exception, including SystemExit.
+
+    If the calling task is cancelled, `work` still runs to completion. The cancellation takes effect at the task's next
+    ``await``.
     """
 
     def run() -> tuple[R | None, BaseException | None]:

@@ -111,7 +111,7 @@ def _parse_address(text: str) -> Address:
 
 
 class Load(NamedTuple):
-    """The expected sizes of a request and its response, which extend the timeout on slow connections."""
+    """The expected sizes of a request and its response, used to extend the call's timeout on slow connections."""
 
     sent: int = 0
     """The size of the request in bytes."""
@@ -290,7 +290,9 @@ class NodeChannel:
     async def login(
         self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
     ) -> access_pb2.Session:
-        """Run the login exchange `talk`, and return the resulting session. Raises RaftmqError."""
+        """Open a Login stream, let the function `talk` authenticate on it, and return the session. Raises
+        RaftmqError.
+        """
         link = self._link()
 
         async def start(left_ms: int, _more_ms: int) -> access_pb2.Session:
@@ -378,8 +380,8 @@ class NodeChannel:
         raise error
 
     def _begin(self, load: Load, timeout_ms: int) -> int:
-        """Count the bytes of `load` as in flight, and return the milliseconds that their transfer may add to the
-        timeout.
+        """Count a call's request and response bytes as in flight, and return the extra timeout, in milliseconds, that
+        transferring them requires.
         """
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
@@ -395,7 +397,7 @@ class NodeChannel:
         return received
 
     def _cut(self, link: Link) -> Unavailable:
-        """Return the error for a call whose connection this client closed."""
+        """Build the Unavailable error for a call that was interrupted because this client closed its connection."""
         if not link.is_lost:
             return Unavailable(f"the connection to {self.address} was closed", outcome=Outcome.UNKNOWN)
         bare = {"grpc_code": "UNAVAILABLE"}
@@ -475,7 +477,7 @@ class ConnectionPool:
         check_loop("the client", self._loop)
 
     def advertised(self, host: str, port: int) -> NodeChannel:
-        """Return the channel to a node's advertised address, after applying the address map."""
+        """Return the channel to a node's advertised address, as rewritten by the application's ``address_map``."""
         if self._address_map is not None:
             host, port = self._address_map(host, port)
         return self.at(Address(host, port))

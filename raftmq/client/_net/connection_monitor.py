@@ -42,7 +42,9 @@ class ThroughputEstimator:
         self.is_known = False
 
     def begin(self, size: int) -> int:
-        """Add `size` bytes in flight, and return the milliseconds that all bytes in flight may take."""
+        """Count `size` more bytes as in flight, and return the milliseconds to allow for transferring all such
+        bytes.
+        """
         self.in_flight += size
         return self.load_ms
 
@@ -89,7 +91,7 @@ Dial = Callable[[Options], grpc.aio.Channel]
 
 
 class Method:
-    """A stub method that is not bound to a connection. Each call uses the connection that `choose` returns."""
+    """A gRPC method that selects a connection for each call, by calling `choose`."""
 
     __slots__ = ("_choose", "kind", "name", "parse", "serialize")
 
@@ -105,7 +107,7 @@ class Method:
 
 
 class Methods:
-    """A placeholder gRPC channel from which generated stubs get `Method` objects that are not bound to a connection."""
+    """A stand-in for a gRPC channel that lets one generated stub spread its calls over several connections."""
 
     def __init__(self, choose: Callable[[], Link]) -> None:
         self._choose = choose

@@ -147,7 +147,7 @@ class SingleFlight(Generic[Result]):
         return self._task
 
     async def result(self, timeout_ms: int | None = None) -> Result:
-        """Wait for the work's result.
+        """Start the shared task unless it is already running, and wait for its result.
 
         Raises its error, TimeoutError after `timeout_ms`, or Unavailable after `close`.
         """
@@ -251,13 +251,16 @@ class LoopThread:
             self._is_exit_due = True not in ended
 
     def raise_exit(self) -> None:
-        """Re-raise the error, such as SystemExit, with which a callback asked to exit, unless already re-raised."""
+        """Raise the pending exception, such as SystemExit, that an application callback raised to exit the program.
+
+        The exception is raised only once.
+        """
         if self._is_exit_due and self._exit is not None:
             self._is_exit_due = False
             raise self._exit
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
-        """Run `work` on a thread of `pool`, or on a new thread, where it may block on the client. See `in_thread`."""
+        """Run `work` outside the event loop, on `pool` or a new thread, so that it can make blocking client calls."""
         return await in_thread(work, pool or ThreadPerCallExecutor())
 
     def soon(self, callback: Callable[[], None]) -> None:
@@ -298,7 +301,8 @@ class BatchIterator:
 
 
 class Waited(Generic[T]):
-    """A blocking iterator that runs `take` on the event loop of `thread` until it returns None.
+    """A blocking iterator that gets each item by running the coroutine `take` on an event loop thread. It ends when
+    `take` returns None.
 
     An exception from a signal handler, such as Ctrl-C, can interrupt the wait just after `take` has returned an object.
     The next call then returns that object.

@@ -92,7 +92,8 @@ class Session:
             await self._signing_in.result()
 
     async def refused(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
-        """Log in again after a node rejected the credentials `shown`. Return whether new credentials are now available.
+        """Log in again after a node rejected the credentials in `shown`, and return whether there are new credentials
+        to retry with.
 
         Raises the error that prevents the login.
         """
@@ -136,7 +137,9 @@ class Session:
 
 
 async def _present(secret: Secret, field: str) -> str:
-    """Return the current value of a secret. Raises InvalidArgument if its function does not return a string."""
+    """Return a password or token that is given as a string or as a callback. Raises InvalidArgument if the callback
+    does not return a string.
+    """
     if isinstance(secret, str):
         return secret
     made = secret() if inspect.iscoroutinefunction(secret) else await asyncio.to_thread(secret)
@@ -244,19 +247,19 @@ def session_of(
         user, password, token = _environment()
     if token is not None:
         if user is not None or password is not None:
-            raise InvalidArgument("already identifies a user: leave out 'user' and 'password'", field="token")
+            raise InvalidArgument("a token cannot be combined with 'user' or 'password'", field="token")
         if credentials is None:
-            raise InvalidArgument("requires 'tls', because it is never sent in plain text", field="token")
+            raise InvalidArgument("a token requires 'tls', because it is never sent in plain text", field="token")
         if not isinstance(token, str):
             return Session(client_id, partial(_token, token))
         session = Session(client_id)
         session.show(token)
         return session
     if user is None and password is not None:
-        raise InvalidArgument("is required with a password", field="user")
+        raise InvalidArgument("a user name is required with a password", field="user")
     if user is not None:
         if password is None:
-            raise InvalidArgument("is required with a user", field="password")
+            raise InvalidArgument("a password is required with a user name", field="password")
         return Session(client_id, PasswordLogin(user, password))
     if credentials is not None and credentials.pems.key:
         # Nodes usually get the certificate in the TLS handshake. A node that does not request it there rejects the

@@ -115,7 +115,7 @@ class ClusterImage:
                 self.note_leader(topic.name, p.partition, p.leader_node_id or None, p.leader_epoch)
 
     def note_topic(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> None:
-        """Record that a topic was created, or deleted if `topic` is None, at metadata `version`.
+        """Update the cached metadata after a topic was created or, if `topic` is None, deleted at metadata `version`.
 
         Older responses are ignored from then on.
         """
@@ -205,7 +205,7 @@ class MetadataCache:
         return self._pool.advertised(node.host, node.port)
 
     def described(self, node: NodeDescription) -> NodeChannel:
-        """Return the channel to a node at the address in its description."""
+        """Return the channel to the host and port that `node` advertises."""
         return self._pool.advertised(node.host, node.port)
 
     async def refresh(self, timeout_ms: int | None = None) -> None:
@@ -328,7 +328,7 @@ class Router:
         rack: str = "",
         load: Load | None = None,
     ) -> Reply:
-        """Call a partition's leader once, or an in-sync replica in `rack`.
+        """Send a request, without retries, to a partition's leader or, if `rack` is set, to an in-sync replica there.
 
         If the error shows that the metadata is stale, it is refreshed before the error is raised, so that the next
         attempt goes to the right node. The refresh must end within `left_ms` of the start of this call, or twice

@@ -64,7 +64,7 @@ class EncodedRecords:
 
 
 class ProducerBatch:
-    """Records for one partition that are sent together, with the futures that wait for their receipts.
+    """A batch of records that a producer sends to one partition, with the futures for their acknowledgements.
 
     A batch is open (`add`), then sealed (`seal`), then numbered if the producer is idempotent (`number`). It ends
     exactly once, with `succeed` or `fail`.
@@ -121,7 +121,10 @@ class ProducerBatch:
     def add_promised(
         self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
     ) -> asyncio.Future[RecordReceipt]:
-        """Add one record, and return a future for its receipt. Either all records of a batch have a future, or none."""
+        """Add one encoded record to the batch, and return a future for its receipt.
+
+        Either all records of a batch have a future, or none has.
+        """
         self._encode_plain()
         self._records.append(data)
         if not self.count:
@@ -178,7 +181,10 @@ class ProducerBatch:
         header.first_sequence = sequence
 
     def unnumber(self) -> None:
-        """Remove the batch's sequence number. The batch must not have been applied, or it could be stored twice."""
+        """Remove the batch's sequence number, so that it can get a new one.
+
+        This is only safe if the broker has not appended the batch. Otherwise it could be stored twice.
+        """
         assert self.outcome is Outcome.NOT_APPLIED
         self.sequence = None
 
@@ -188,7 +194,9 @@ class ProducerBatch:
         return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
 
     def halves(self) -> tuple[ProducerBatch, ProducerBatch]:
-        """Split the batch into two sealed batches. It is finished when both of them are."""
+        """Split this batch into two halves that are ready to send. This batch finishes when both halves have
+        finished.
+        """
         assert self.is_divisible
         assert self.message is not None
         records = decode_records(self.message.header, self.message.records)

@@ -85,7 +85,10 @@ class ProduceStream:
         return response
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
-        """Send `request` like ``produce``, but pass its result to `done`. Return None if no stream is open."""
+        """Send `request` on the open stream without waiting, and pass its response or error to the callback `done`.
+
+        Return a function that abandons the request, or None if no stream is open and nothing was sent.
+        """
         session = self._session
         return None if session is None or session.is_over else session.submit(request, timeout_ms, 0, done)
 

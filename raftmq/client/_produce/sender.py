@@ -88,7 +88,7 @@ class ProducerIdManager:
         """The error of the last attempt to get an identity, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """Return the newest producer id and epoch, after requesting a new epoch if the newest is `stale`.
+        """Return the current producer id and epoch. If they equal `stale`, first request a new epoch from the cluster.
 
         All partitions wait for the same request, each for its own `timeout_ms`, and then get the error of the last
         attempt. An attempt whose response was lost wastes an id or an epoch, but does no other harm.
@@ -227,7 +227,7 @@ class PartitionSender:
         return batch.add_plain(value, key, size)
 
     def append_batch(self, batch: ProducerBatch) -> None:
-        """Queue a sealed batch behind all records appended before."""
+        """Queue a complete batch for sending, behind all records that were appended earlier."""
         self.seal()
         self._queue(batch)
 
@@ -259,7 +259,9 @@ class PartitionSender:
         self._task.add_done_callback(self._ended)
 
     async def stop(self) -> None:
-        """Stop sending. Batches that are not acknowledged fail with their known outcome."""
+        """Stop sending, and fail all unacknowledged batches. Each error says whether its batch may have been
+        appended.
+        """
         if tasks := self._cancel():
             await asyncio.wait(tasks)
         self._die(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
@@ -362,15 +364,18 @@ class PartitionSender:
         return error.retriable
 
     def _is_of_another_topic(self, error: RaftmqError) -> bool:
-        """Return whether the error comes from a new topic that was created under this topic's name after its
-        deletion.
+        """Return whether `error` is an UnknownProducer error that occurred because the topic was deleted and
+        recreated.
         """
         present = self._router.metadata.image.topic_id(self._topic)
         is_another = None not in (present, self._topic_id) and present != self._topic_id
         return is_another and isinstance(error, UnknownProducer)
 
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
-        """Handle the permanent failure of the first batch, and decide what happens to the batches after it."""
+        """Handle a non-retriable error of the oldest queued batch.
+
+        Depending on the error, the later batches fail too, or are sent with new sequence numbers.
+        """
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
             # Acknowledged records are missing, or another producer has taken over, so no further batch can be sent. A
             # transaction that lacks one of its records must not be committed.
@@ -494,9 +499,10 @@ class PartitionSender:
             self._crashed(error)
 
     def _submit(self, batch: ProducerBatch) -> bool:
-        """Send a small batch on an open stream without a task, and return whether that was possible.
+        """Try to send a small batch directly on the open produce stream, which avoids the cost of an asyncio task.
+        Return whether the batch was sent.
 
-        It is not while a task is sending, because the batch could overtake the one of that task.
+        This is not possible while a task is sending, because this batch could overtake that task's batch.
         """
         if not self._pipelines_on_stream or self._flights or batch.size >= LOAD_BYTES:
             return False
@@ -518,7 +524,7 @@ class PartitionSender:
     def _submitted_ended(
         self, batch: ProducerBatch, began: float, timeout_ms: int, result: broker_pb2.ProduceResponse | RaftmqError
     ) -> None:
-        """Record the acknowledgement or failure of a batch that was sent without a task, and send the next batches."""
+        """Handle the response or error for a batch that was sent directly on the stream, and send the next batches."""
         del self._submitted[batch]
         try:
             if isinstance(result, RaftmqError):
@@ -575,7 +581,9 @@ class PartitionSender:
         self._acknowledged(batch, began, response)
 
     def _timeout_ms(self, batch: ProducerBatch, now: float) -> int:
-        """Return the time for one attempt. Raises DeadlineExceeded if the batch's delivery timeout has expired."""
+        """Return the timeout of the next attempt to send `batch`. Raises DeadlineExceeded if its delivery timeout has
+        expired.
+        """
         timeout_ms = int(min((batch.deadline - now) * 1000, self._settings.request_timeout_ms))
         if timeout_ms <= 0:
             raise DeadlineExceeded(

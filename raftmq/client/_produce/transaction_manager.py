@@ -107,7 +107,7 @@ class TransactionManager:
         return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
 
     def transaction(self) -> types_pb2.Transaction:
-        """Return the current transaction, and mark it as used."""
+        """Return the current transaction for use in a request, and record that it now needs a commit or an abort."""
         assert self._transaction is not None
         self._is_used = True
         return self._transaction
@@ -175,7 +175,7 @@ class TransactionManager:
             producer.start_over()
 
     def seal(self) -> None:
-        """Send all batches immediately, and accept no more records."""
+        """Flush the batches of all producers in the transaction, and reject further records."""
         for producer in self.producers.values():
             producer.seal()
 
@@ -186,8 +186,10 @@ class TransactionManager:
         self.raise_failure()
 
     async def commit(self) -> None:
-        """Commit. An error has the outcome NOT_APPLIED if the transaction is aborted, and UNKNOWN if no node
-        responded."""
+        """Commit the current transaction.
+
+        An error has the outcome NOT_APPLIED if the transaction was aborted, and UNKNOWN if no node responded.
+        """
         if not self._is_used:
             return
         assert self._settings is not None
@@ -203,7 +205,10 @@ class TransactionManager:
             raise type(error)(text, outcome=error.outcome, field=error.field, metadata=error.metadata) from None
 
     async def abort(self) -> None:
-        """Abort the transaction. If no node responds, the next transaction or the timeout aborts it."""
+        """Abort the current transaction.
+
+        If no node responds, it is aborted when the next transaction begins or when it times out.
+        """
         self.fail(Unavailable("the transaction is aborted", outcome=Outcome.NOT_APPLIED))
         self._is_doubtful = self._is_doubtful or self._is_used
         await self._drop_producers()

@@ -54,7 +54,7 @@ class MessageSource(Protocol):
         """Return a message that the application has not seen to the front of the prefetch buffer."""
 
     def waits(self, free: int) -> None:
-        """Add `free`, which may be negative, to the number of tasks that wait for a message."""
+        """Adjust the count of handler tasks that are waiting for a message by `free`, which may be negative."""
 
     def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
         """Stop counting processed messages against the prefetch limit."""
@@ -128,7 +128,7 @@ class MessageHandler:
             self._pool.shutdown(wait=False)
 
     async def _wait(self, free: int) -> None:
-        """Wait until the source or the number of free tasks changes."""
+        """Wait until the worker's state changes, for example because a message arrived or a handler finished."""
         self._source.waits(free)
         try:
             self._source.changed.clear()

@@ -43,8 +43,9 @@ class KeyRunOwner(Protocol):
 
 
 def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
-    """Return the first message of each key and all messages without a key. Later messages of a key wait in a
-    `KeyRun`.
+    """Return the messages that can be processed now: the first one of each key, and all those without a key.
+
+    The later messages of each key are queued in a `KeyRun`, which preserves their order.
     """
     first: list[QueueMessage] = []
     by_key: dict[bytes, list[QueueMessage]] = {}
@@ -81,7 +82,7 @@ class KeyRun:
         worker._runs[self] = None
 
     def go_on(self) -> None:
-        """Offer the next message, because the current one is finished and cannot be redelivered before it."""
+        """Make the next message with this key available to the application, now that the previous one is finished."""
         if self._behind:
             message = self._behind.popleft()
             message._key_run, self._current = self, message.delivery
@@ -120,7 +121,7 @@ class KeyRun:
             raise _overtakes()
 
     def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
-        """Acknowledge `message`, whose handler has returned.
+        """Acknowledge `message` after its handler has returned, and move on to the next message with the same key.
 
         The next message does not wait for the response, unless the lease may have expired or differs from the others'.
         """
@@ -157,7 +158,9 @@ class KeyRun:
 
 
 class _RunCallback:
-    """Passes the result of settling a message to `callback`, and then to the `KeyRun` that orders the message's key."""
+    """A settlement callback that also notifies the message's `KeyRun`, so that later messages with its key can
+    proceed.
+    """
 
     __slots__ = ("_callback", "_goes_on", "_run")
 

@@ -50,13 +50,13 @@ class Lease:
 
     @property
     def due(self) -> float:
-        """The time at which the lease should be extended, which is after a third of its length."""
+        """The event loop time at which to extend the lease, which is when a third of its duration has passed."""
         return self.since + self.length_ms / 3_000
 
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """The worker's state for one message, which is kept even after the application has dropped the message object."""
+    """Tracks one leased message for the worker, even after the application has dropped its `QueueMessage` object."""
 
     topic: str
     partition: int
@@ -110,12 +110,14 @@ class Leases:
         self._schedule(lease.due)
 
     def watch(self, delivery: Delivery) -> None:
-        """Schedule a check of the message's new lease, for when it needs an extension or ends."""
+        """Set a timer for when the message's lease must be extended or, if it is not extended automatically,
+        expires.
+        """
         lease = delivery.lease
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
     def free_capacity(self, deliveries: Iterable[Delivery]) -> None:
-        """Free the prefetch capacity of messages. Their leases are still extended until they are settled."""
+        """Stop counting these messages against the prefetch limit. Their leases are extended until they are settled."""
         held, count = self._held, 0
         for delivery in deliveries:
             if delivery.uses_capacity and delivery in held:
@@ -125,7 +127,9 @@ class Leases:
             self._freed(count)
 
     def forget(self, *deliveries: Delivery) -> None:
-        """Stop tracking messages that are settled, or that another process will settle."""
+        """Stop tracking these messages and extending their leases, because they are settled or handed to another
+        process.
+        """
         self.free_capacity(deliveries)
         remove = self._held.pop
         for delivery in deliveries:
@@ -171,7 +175,7 @@ class Leases:
         self._timer = self._loop.call_at(due, self._run, due)
 
     def _run(self, due: float) -> None:
-        """Extend the leases that are due, together with all others of their partitions.
+        """Extend the leases that are due, and in the same request all other leases in the same partitions.
 
         A message that is settled quickly never needs an extension.
         """

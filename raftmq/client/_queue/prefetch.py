@@ -22,7 +22,7 @@ WEIGHT = 1 / 16
 
 
 class Demand:
-    """Estimates how many messages a worker needs.
+    """Estimates how many messages a queue worker should prefetch, based on how fast the application consumes them.
 
     If the application sets ``prefetch``, that many are fetched regardless of processing time. If it is None, the number
     adapts. All times are in seconds on one clock.
@@ -54,7 +54,7 @@ class Demand:
         return self.most - before
 
     def wanted(self, unstarted: int) -> int:
-        """Return how many more messages to fetch, given `unstarted` prefetched or requested ones.
+        """Return how many more messages to fetch. `unstarted` is the number that are already prefetched or requested.
 
         A negative result is a surplus.
         """
@@ -71,15 +71,18 @@ class Demand:
         return max(SPLIT_MIN, self.most // 2)
 
     def is_due(self, wanted: int, unstarted: int) -> bool:
-        """Return whether to fetch `wanted` messages now, because a task is waiting or half of the prefetched messages
-        are used. A response with one message costs as much as a response with many.
+        """Return whether to fetch more messages now: a task is waiting, or the prefetch buffer is half empty.
+
+        Fetching is otherwise delayed, because a response with one message costs as much as a response with many.
         """
         is_awaited = unstarted < self.asking + self._may_ask
         return wanted > 0 and (is_awaited or 2 * wanted >= min(self._ahead, self.most // 2))
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the application consumes fast enough for the worker to keep more messages than it has asked for."""
+        """Whether the worker prefetches messages before the application asks, which it does only for a fast
+        application.
+        """
         return self._ahead > 0 and not self._is_idle
 
     def ask(self, now: float, tasks: int = 1) -> None:
@@ -97,7 +100,7 @@ class Demand:
         self._may_ask = False
 
     def leave(self, now: float) -> None:
-        """Record that a task has stopped waiting without a message. It may ask again soon."""
+        """Record that an application task has stopped waiting without getting a message, and may ask again soon."""
         self._seen, self._may_ask, self._is_idle = now, True, False
 
     def idle_at(self, lease_s: float) -> float:

@@ -177,7 +177,7 @@ class Settler:
         return callback
 
     def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
-        """Release a message that the application has not seen.
+        """Return a prefetched message that the application never received to the queue, without counting a delivery.
 
         The future raises the same errors as that of `settle`.
         """
@@ -214,8 +214,10 @@ class Settler:
     async def extend(
         self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
     ) -> tuple[int, dict[int, RaftmqError]]:
-        """Extend leases. Return the milliseconds that the shortest of them lasts from the time of the response, and the
-        errors of the leases that were not extended, by position. Raises the last error if no node responded.
+        """Extend the leases of the messages that `tokens` identify.
+
+        Return the remaining milliseconds of the shortest lease, counted from the response, and the errors of the leases
+        that were not extended, by index in `tokens`. Raises the last error if no node responded.
         """
         request = checked(queue_pb2.ExtendRequest)(
             topic=self._topic,
@@ -292,8 +294,9 @@ class Settler:
         return acks
 
     def acked(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
-        """Complete the acknowledgements that were piggybacked on a poll, or resend them if an older node
-        ignored them.
+        """Report the results of the acknowledgements that were sent along with a Receive request.
+
+        If the node runs an older release that ignored them, send them again in a request of their own.
         """
         self._end_poll_wait()
         if response.HasField("acked"):
