@@ -78,7 +78,9 @@ class AliasImporter:
         return None if current is None else ModuleSpec(name, self, loader_state=current)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create a placeholder, which ``exec_module`` replaces."""
+        """Return None, so that Python creates a placeholder module, which ``exec_module`` replaces with the moved
+        one.
+        """
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None

@@ -398,10 +398,10 @@ class QueueFull(Exhausted):
 
 
 class OverflowDropped(_NotAppliedError):
-    """The partition is full, and the topic's overflow policy dropped the batch: it was not sampled, or its priority is
-    too low.
+    """The partition has reached its backlog limit, and the topic's overflow policy (sampling or dropping the lowest
+    priority) discarded the batch.
 
-    Metadata is the same as for QueueFull. Do not retry, because that would only give the batch another draw.
+    Metadata is the same as for QueueFull. Do not retry, because that would bypass the overflow policy.
     """
 
     reason = "OVERFLOW_DROPPED"

@@ -28,7 +28,7 @@ _OVERFLOWS = ("reject", "block", "drop_oldest", "sample", "drop_lowest_priority"
 
 
 class Overflow(IntEnum):
-    """What happens to new records for a partition that has reached its depth limit. The API uses the same numbers."""
+    """The policy for new records when a partition reaches its backlog (depth) limit. The API uses the same numbers."""
 
     REJECT = 1
     BLOCK = 2
@@ -55,8 +55,8 @@ class DepthLimit:
 
     @property
     def holds_back(self) -> bool:
-        """Whether producers are rejected or blocked when the limit is reached. If there is a limit and this is False,
-        records or messages are dropped instead.
+        """Whether reaching the backlog limit rejects or blocks producers, instead of dropping records. False without a
+        limit.
         """
         return bool(self) and self.overflow in (Overflow.REJECT, Overflow.BLOCK)
 
@@ -377,8 +377,9 @@ class QueueSettings(_WithDepth):
 
     @property
     def drops_exactly(self) -> bool:
-        """Whether the oldest messages above the count or size limit are dropped before every delivery, instead of after
-        a second or so.
+        """Whether the backlog limit is enforced exactly, by dropping the oldest excess messages before every delivery.
+
+        Otherwise they are dropped after a second or so.
         """
         is_limited = bool(self.max_depth_records or self.max_depth_bytes)
         return is_limited and not self.depth_counts_leased and self.overflow == "drop_oldest"

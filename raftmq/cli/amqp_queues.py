@@ -67,8 +67,10 @@ def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
 
 
 def compared_value(value: bytes) -> str:
-    """Format the value of a binding's header. The AMQP listener prefixes non-text values with a zero byte, and stores
-    an empty string as a single zero byte."""
+    """Format the header value that a binding matches, decoding typed AMQP values for display.
+
+    The AMQP listener prefixes non-text values with a zero byte, and stores an empty string as a single zero byte.
+    """
     if value == b"\0":
         return '""'
     if value.startswith(b"\0"):

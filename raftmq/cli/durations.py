@@ -14,7 +14,9 @@ _DURATION = re.compile(r"([0-9]{1,19}(?:\.[0-9]*)?|\.[0-9]+) ?(ms|s|m|h|d)?")
 
 
 class DurationMetavar(str):
-    """The placeholder of a duration in the help. It carries the option's unit, which is needed to show the default."""
+    """The ``DURATION`` placeholder in help texts. It carries the option's unit, so that the default can be
+    formatted.
+    """
 
     unit: str
 
@@ -35,7 +37,7 @@ def duration_option(
 ) -> Any:
     """Return an option whose parameter receives the duration in `unit`, as an integer if `whole` is set.
 
-    A value needs its unit, because nobody can tell whether ``--wait 5`` means seconds or milliseconds. The exceptions
+    A value needs its unit, because ``--wait 5`` could mean seconds or milliseconds. The exceptions
     are 0, and options in seconds.
     """
 

@@ -125,7 +125,7 @@ def command_line_for(first: str) -> typer.Typer:
 
 
 def _serve_if_plainly_asked() -> None:
-    """Run a node and exit if the command line is a plain ``serve``, as systemd units and supervisors write it."""
+    """Start a node without loading the full CLI if the command is ``serve`` with at most --node and --config."""
     if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
         from raftmq.cli import run_node
 

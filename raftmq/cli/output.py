@@ -35,7 +35,7 @@ notices = _Console(stderr=True, highlight=False, emoji=False)
 
 
 def let_go(stream: IO[Any]) -> None:
-    """Redirect buffered and future output to /dev/null, so that the flush at exit does not fail again."""
+    """Redirect a stream whose pipe is broken to /dev/null, so that flushing it at exit does not fail again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)

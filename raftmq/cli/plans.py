@@ -44,7 +44,7 @@ def tables(plan: OperationPlan) -> RenderableType:
 
 
 def afterwards(operation: OperationDescription) -> str:
-    """Describe the commands that undo a planned operation or bring replicas to a new node, or return "" if none do."""
+    """Return a hint with the commands that undo a cluster operation or, for a new node, rebalance onto it, or ""."""
     plan, node = operation.plan, operation.node_id
     if operation.kind == "add_node":
         return f"afterwards 'raftmq cluster balance' gives node {node} its share of the replicas"

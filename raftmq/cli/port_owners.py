@@ -60,7 +60,7 @@ def command_line(pid: int) -> str:
 
 
 def has_ended(pid: int) -> bool:
-    """Whether a process has released all its resources. (Its command line is gone a moment before its sockets are.)"""
+    """Return whether all threads of a process have exited, so that its ports are free again."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -72,7 +72,7 @@ GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The queue g
 def confirm(question: str) -> None:
     """Ask for confirmation of an irreversible action.
 
-    Raises typer.Abort if the answer is no, and CommandError if there is no one to ask.
+    Raises typer.Abort if the answer is no, and CommandError if there is no terminal to ask on.
     """
     try:
         agreed = typer.confirm(question)
@@ -81,7 +81,7 @@ def confirm(question: str) -> None:
             raise  # Ctrl-C, or Ctrl-D
         print()  # the question stays on a line of its own
         raise CommandError(
-            "nothing was done: confirmation needs a terminal",
+            "nothing was done: this command asks for confirmation, but standard input is not a terminal",
             hint="--yes skips the confirmation",
             code=ExitCode.USAGE,
         ) from None
@@ -90,7 +90,7 @@ def confirm(question: str) -> None:
 
 
 class RetryNotifier:
-    """Prints why a topic or other resource is unavailable during retries: after 1 s, then at most every 30 s."""
+    """A retry callback that tells the user why a topic is unavailable: after 1 s, and then at most every 30 s."""
 
     def __init__(self, name: str, *, reads: bool = False, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
@@ -142,7 +142,7 @@ class Target:
 
     @property
     def named(self) -> tuple[int, ...]:
-        """The nodes of the configuration file, or none if addresses were given instead."""
+        """The ids of the nodes in the configuration file, or an empty tuple if --bootstrap was given."""
         return () if self.bootstrap else tuple(node.id for node in self._cluster().nodes)
 
     def _cluster(self) -> ClusterConfig:
@@ -174,8 +174,9 @@ class Target:
 
     @asynccontextmanager
     async def look_up(self) -> AsyncIterator[Client]:
-        """Open a client for read-only requests, and raise the most informative error if they have not finished within
-        `LOOK_UP_S` seconds.
+        """Open a client for short read-only commands, with a time limit of `LOOK_UP_S` seconds.
+
+        On a timeout, this raises the most informative error that the retries saw.
         """
         reasons: list[RaftmqError] = []
         try:

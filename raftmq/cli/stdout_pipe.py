@@ -20,11 +20,12 @@ WAIT_MIN_S, WAIT_MAX_S = 0.001, 0.05
 
 
 async def write_taken(lines: bytes) -> None:
-    """Write `lines`, and return once the reader has consumed all but `AT_ONCE_BYTES`. Raises BrokenPipeError if the
-    reader exits.
+    """Write `lines` to standard output, and wait until the pipe's reader has read nearly all of them.
 
-    The event loop keeps running. A member whose heartbeats waited for a slow reader would lose its partitions, and
-    print the same records forever.
+    At most `AT_ONCE_BYTES` remain unread. Raises BrokenPipeError if the reader exits.
+
+    The event loop keeps running. A group member whose heartbeats waited for a slow reader would lose its partitions,
+    and print the same records forever.
     """
     sys.stdout.buffer.flush()
     end = sys.stdout.fileno()

@@ -147,7 +147,7 @@ class LocalCluster:
             return ""
 
     async def start(self, node: NodeId) -> None:
-        """Start one node and return at once. Raises SupervisorError if the node runs already, a port cannot be opened,
+        """Start a node without waiting for it. Raises SupervisorError if it is already running, a port is unavailable,
         or the log cannot be written."""
         view = self.config.node(node)
         if (pid := self.pid(node)) is not None:
@@ -290,7 +290,7 @@ class LocalCluster:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
-        """Return a node that is not ready, the reason, and whether it is unresponsive, or None if all are ready.
+        """Find a node that is not ready yet, and return (node id, reason, is unresponsive), or None if all are ready.
 
         An unresponsive node is reported first, because the others may be waiting for it.
         """
@@ -341,7 +341,9 @@ class LocalCluster:
         """
         files = self.config.node(node).tls_files
         if files is None:
-            raise Unauthenticated("this cluster requires authentication, but has no certificates")
+            raise Unauthenticated(
+                "cannot log in to the node: it requires authentication, but no certificate is configured"
+            )
         pems, _ = read_files(files)
         call = access_pb2_grpc.AccessStub(channel).Login(None, timeout=_LOGIN_SECONDS)
         try:
@@ -351,7 +353,9 @@ class LocalCluster:
         return (("authorization", f"Bearer {session.token}"),)
 
     async def _why_it_waits(self, node: NodeId) -> str:
-        """Return what keeps a node out of the cluster according to its HTTP port, or "" if no reason is known."""
+        """Return why a node has not joined the cluster, according to its ``/readyz`` endpoint, or "" if that is
+        unknown.
+        """
         _, _, reason = (await self._readyz(node)).partition("[-] cluster: ")
         return reason.partition("\n")[0].removeprefix("not in a cluster yet").removeprefix(": ")
 

@@ -85,7 +85,8 @@ def time_option(text: str | None, option: str, *, ahead: bool = False, now: date
 
 
 def meant_by(digits: str) -> str:
-    """Return the time that `digits` probably mean, in the syntax of options, or "" if they do not look like a time.
+    """Interpret a bare number as a timestamp or date, and return it in ISO 8601 as a suggestion, or "" if it is
+    neither.
 
     Scripts often pass a Unix timestamp, in seconds to nanoseconds, or a date without hyphens.
     """

@@ -190,7 +190,9 @@ def from_message(message: types_pb2.Error) -> RaftmqError:
 
 
 def is_bare(error: RaftmqError) -> bool:
-    """Return whether the error comes from the transport, not from a raftmq node."""
+    """Return whether gRPC itself produced the error, as for a lost connection, so that it has no raftmq error
+    details.
+    """
     return "grpc_code" in error.metadata
 
 

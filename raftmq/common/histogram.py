@@ -1,4 +1,4 @@
-"""Cheap histograms that the parts of a node update as they work. ``observe`` reads them on request."""
+"""Provides low-overhead histograms, which a node updates as it works and reads when metrics are requested."""
 
 from __future__ import annotations
 

@@ -224,7 +224,7 @@ class TopicPattern:
                     after = self._state(skips=(end, part(after)))
             for _ in range(low):
                 self._copies += 1
-                if self._copies > STATES_MAX:  # what repeats may be empty, and make no state
+                if self._copies > STATES_MAX:  # the repeated part may be empty, and then adds no states
                     raise ValueError("the pattern has too many repetitions")
                 after = part(after)
             return after

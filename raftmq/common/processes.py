@@ -24,7 +24,7 @@ _DIRECTORY = re.compile(r"node-([1-9][0-9]*)")
 
 
 def process_ids(host_id: int, processes: int = PROCESSES_MAX) -> range:
-    """Return the node ids of a host's processes, starting with the main process `host_id`."""
+    """Return the node ids of the broker processes on one host, starting with `host_id`, the id of its main process."""
     return range(host_id, host_id + processes * ID_STEP, ID_STEP)
 
 

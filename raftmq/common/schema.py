@@ -40,7 +40,7 @@ _TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "
 
 
 class Kind(Enum):
-    """The type of a setting. Error messages contain the enum value, to say which texts are accepted."""
+    """The type of a setting. Each enum value is the description of valid input that error messages show."""
 
     COUNT = "a number"
     BYTES = "a number of bytes, such as 1048576, 512MiB or 1GiB"
@@ -51,7 +51,7 @@ class Kind(Enum):
 
     @property
     def in_code(self) -> str:
-        """Describes the allowed values for programs, which give numbers without units."""
+        """Describes valid values for errors in the Python API, omitting the unit suffixes that only the CLI accepts."""
         return self.value.partition(",")[0]
 
 
@@ -83,7 +83,7 @@ class Setting:
 
     @property
     def path(self) -> str:
-        """The path of the field in messages of the API. Errors name the same path."""
+        """The setting's field path in gRPC messages, which errors also report as their ``field``."""
         return self.api or self.name.removesuffix("_ms")
 
     @property
@@ -210,7 +210,7 @@ class Schema(Generic[SettingsT]):
         return found
 
     def words(self, values: Mapping[str, Value]) -> list[str]:
-        """Write `values`, keyed by the settings' names, as `parse` reads them."""
+        """Format a mapping of setting names to values as ``NAME=VALUE`` strings."""
         return [f"{name}={self[name].text(value)}" for name, value in values.items()]
 
     def check(self, settings: SettingsT, prefix: str = "") -> None:
@@ -222,7 +222,9 @@ class Schema(Generic[SettingsT]):
             option.check(getattr(settings, option.name), prefix)
 
     def since(self, settings: SettingsT) -> int:
-        """Return the lowest cluster version in which a leader may write `settings` to the log."""
+        """Return the lowest cluster version (data format version) that supports all non-default values in
+        `settings`.
+        """
         return max((option.since for option in self if getattr(settings, option.name) != option.default), default=1)
 
     def table(self) -> str:
@@ -314,8 +316,10 @@ class Schema(Generic[SettingsT]):
     # -- events of the controller's log ------------------------------------------------------------------------------
 
     def to_log(self, settings: SettingsT, message: Any) -> None:
-        """Write `settings` into `message`, an event of the controller's log. An optional field stays unset if its
-        setting has the default, because nodes older than `since` do not know the field and must not receive it.
+        """Write `settings` into the protobuf `message`, an event for the controller's metadata log.
+
+        An optional field stays unset if its setting has the default, because nodes older than `since` do not know the
+        field and must not receive it.
         """
         for name, value in self.complete(settings).items():
             option = self._settings[name]
@@ -327,8 +331,7 @@ class Schema(Generic[SettingsT]):
             setattr(owner, leaf, value)
 
     def from_log(self, message: Any) -> SettingsT:
-        """Read the settings from `message`, an event. Raises ValueError for a choice that this version does not
-        know."""
+        """Read the settings from a protobuf event in the metadata log. Raises ValueError for an unknown enum value."""
         found: dict[str, Value] = {}
         for option in self:
             path = option.log or option.name

@@ -146,7 +146,7 @@ class _Compiler(TopicPattern):
             yield None if row.count(number) == len(row) else row, accepts
 
     def _closure(self, position: _Position, *, ends: bool) -> tuple[set[_Thread], _States]:
-        """Follow the transitions that read no byte, and decide the lookarounds that can be decided here."""
+        """Compute the automaton's epsilon closure at `position`, evaluating lookarounds that need no further input."""
         behind = self._reached(position.behind | self._behind_starts, position, ends)
         allowed = {"^": position.begins, "$": ends}
         waiting: list[_Thread] = [(self._start, frozenset())]  # a match may begin anywhere
@@ -192,7 +192,7 @@ class _Compiler(TopicPattern):
         return frozenset(left)
 
     def _blocks(self, threads: set[_Thread], behind: _States) -> list[frozenset[str]]:
-        """Partition the bytes into blocks that lead to the same state, the largest first."""
+        """Group the 256 byte values into classes that cause the same automaton transition, largest class first."""
         states = set(behind)
         for state, conditions in threads:
             states.update([state], *(reading for _, reading in conditions))

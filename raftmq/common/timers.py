@@ -16,8 +16,9 @@ def turn_after(now: Tick, every_ms: int) -> Tick:
 
 
 def until_turn_s(every_s: float) -> float:
-    """Return the seconds until the monotonic clock reaches the next multiple of `every_s`. A multiple that is less than
-    a quarter of the interval away is skipped, because timers may fire early.
+    """Return the seconds to sleep until the monotonic clock reaches the next multiple of `every_s`.
+
+    A multiple that is less than a quarter of the interval away is skipped, because timers may fire early.
     """
     left_s = every_s - asyncio.get_running_loop().time() % every_s if every_s else 0.0
     return left_s + every_s if left_s < every_s / 4 else left_s

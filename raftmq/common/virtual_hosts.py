@@ -42,7 +42,10 @@ class VirtualHost:
 
     @staticmethod
     def containing(broker_name: str) -> VirtualHost:
-        """Return the namespace of a topic or an exchange. Its `name` is the escaped name of the virtual host."""
+        """Return the virtual host that a topic or an exchange belongs to, judging by the prefix of its name.
+
+        The result's `name` is the escaped name of the virtual host.
+        """
         return _with_prefix(prefix_of(broker_name))
 
     @property
@@ -72,7 +75,7 @@ class VirtualHost:
 
 
 def prefix_of(broker_name: str) -> str:
-    """Return the `VirtualHost.prefix` of the virtual host that a topic or an exchange belongs to."""
+    """Return the virtual host prefix of a topic or exchange name, including the separator, or "" if it has none."""
     return broker_name[: broker_name.find(VHOST_SEPARATOR) + 1]
 
 
@@ -85,7 +88,7 @@ def local_name(broker_name: str) -> str:
 
 
 def sibling_name(broker_name: str, name: str) -> str:
-    """Return the broker's name for the AMQP name `name` in the virtual host that `broker_name` belongs to."""
+    """Return the internal name of the AMQP queue or exchange `name` in the same virtual host as `broker_name`."""
     return _broker_name(prefix_of(broker_name), name)
 
 

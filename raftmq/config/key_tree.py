@@ -1,4 +1,4 @@
-"""The tree of configuration keys, derived from the models. Overrides and error messages look keys up in it."""
+"""Provides lookups of configuration keys and their types in the models, for overrides and error messages."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def is_text(kind: Any) -> bool:
 
 
 def section_at(root: type[BaseModel], location: Sequence[int | str]) -> Any:
-    """Return the type at the location of a validation error."""
+    """Return the type of the configuration section or value at `location`, a key path from a validation error."""
     kind: Any = root
     for step in location:
         kind = item_type(kind) or keys_of(kind).get(str(step))

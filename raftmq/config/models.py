@@ -353,8 +353,8 @@ class ClusterConfig(Model):
 
     @property
     def is_closed(self) -> bool:
-        """Whether unauthenticated clients can do nothing on the client port, because either every request needs a user
-        or every client needs a certificate from the cluster's authority.
+        """Whether the client port rejects all unauthenticated clients, by enforcing ACLs or requiring client
+        certificates.
         """
         if self.tls is None:
             return False
@@ -378,8 +378,11 @@ class ClusterConfig(Model):
 
     @property
     def client_tls(self) -> Path | ClientFiles | None:
-        """The `tls` argument for ``raftmq.connect`` on a machine with the nodes' files: the administrator's
-        certificate, if it is in the directory of the authority's certificate."""
+        """The `tls` argument with which local commands call ``raftmq.connect``, or None if the cluster has no TLS.
+
+        It is the administrator's certificate if that file is next to the CA certificate, and otherwise only the CA
+        certificate.
+        """
         if self.tls is None:
             return None
         admin = self.tls.ca.with_name(ADMIN_FILE)
@@ -403,7 +406,7 @@ class ClusterConfig(Model):
 
     @property
     def seed_digest(self) -> bytes:
-        """SHA-256 over the cluster's name and the initial voters' ids and peer addresses.
+        """A SHA-256 fingerprint of the initial cluster membership: the cluster name, and the voters' ids and addresses.
 
         Nodes form a cluster only with nodes that have the same digest. So a node with the file of another cluster, or
         with an old copy of this file, cannot take part. The digest does not cover keys that may change later.
@@ -623,7 +626,7 @@ def _duplicates(nodes: Sequence[NodeEntry]) -> Iterator[str]:
 
 
 def _process_conflicts(config: ClusterConfig) -> Iterator[str]:
-    """Report the first id, port or advertised address of each host's additional processes that is not available."""
+    """Yield an error for each host whose additional processes need a node id or port that is taken or out of range."""
     owners = {resource: (node.id, node.id) for node in config.nodes for resource, _ in _resources(node)}
 
     def conflicts(node: NodeEntry) -> Iterator[str]:
@@ -641,7 +644,7 @@ def _process_conflicts(config: ClusterConfig) -> Iterator[str]:
 
 
 def _resources(node: NodeEntry) -> Iterator[tuple[str, int]]:
-    """Yield the id and the addresses that a process needs for itself, as text, each with its port or 0."""
+    """Yield the node id and network addresses that a process needs exclusively, as (description, port or 0) pairs."""
     yield f"id {node.id}", 0
     addresses = [Address(node.host, port) for port in node.ports.values()]
     parts: list[tuple[NodeEntry | ListenerEntry, str | None]] = [(node, node.advertised_client_host)]

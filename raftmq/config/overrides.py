@@ -78,7 +78,10 @@ def _words(name: str) -> list[str]:
 
 
 def _keys(kind: Any, words: Sequence[str], key: Key = ()) -> Iterator[tuple[Key, Any]]:
-    """Yield every key below `kind` with its type. Node ids and the names in mappings are taken from `words`."""
+    """Yield the path and type of every configuration key in the model `kind`, recursively.
+
+    Path elements that the model does not fix, such as node ids and listener names, are taken from `words`.
+    """
     if key:
         yield key, kind
     used = len(_words(".".join(map(str, key))))
@@ -95,7 +98,10 @@ def _keys(kind: Any, words: Sequence[str], key: Key = ()) -> Iterator[tuple[Key,
 
 
 def _suggest(source: str, words: Sequence[str], keys: Iterable[Key]) -> str:
-    """Name the most similar key, or a key that ends like the given one, since the section is easy to forget."""
+    """Return a "did you mean" hint for an unknown configuration key in an override.
+
+    A key that ends with the given name is preferred, since the section is easy to forget.
+    """
     by_name = {"_".join(map(str, key)): key for key in keys}
     name = "_".join(words)
     close = [other for other in by_name if other.endswith(f"_{name}")] or get_close_matches(name, by_name, n=1)
@@ -139,7 +145,9 @@ def _overridden_node(node: dict[str, Any], overrides: Sequence[Override]) -> dic
             node = _with_value(node, override.key[2:], override.value)
         elif override.node_id == node_id:
             if not isinstance(override.value, dict):
-                raise ConfigError("the configuration", [f"{override.source}: write a mapping, such as {{host: a}}"])
+                raise ConfigError(
+                    "the configuration", [f"{override.source}: a node's value must be a mapping, such as {{host: a}}"]
+                )
             node = node | override.value
     return node
 
@@ -163,7 +171,9 @@ def source_of(location: Sequence[int | str], document: Mapping[str, Any], overri
 
 
 def variables_without_prefix(environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each variable such as ``RAFTMQ_LIMITS_MAX_TOPICS``, which has no effect, with the name that sets the key.
+    """Find environment variables that look like configuration overrides but lack the ``RAFTMQ_CFG_`` prefix.
+
+    Yield each one, such as ``RAFTMQ_LIMITS_MAX_TOPICS``, with its correct name.
 
     Only keys within sections count, and Kubernetes' variables for Services do not.
     """

@@ -143,9 +143,11 @@ class _StrictLoader(yaml.SafeLoader):
         return node
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Merge the mappings that `<<: *name` names, as PyYAML does. PyYAML calls this before it builds a mapping, and
-        again for each mapping that merges it. Duplicate keys are searched only in the first call, when the mapping has
-        only the keys that the file lists in it."""
+        """Resolve the YAML merge keys (``<<: *name``) of a mapping, rejecting duplicate keys and oversized results.
+
+        PyYAML calls this before it builds a mapping, and again for each mapping that merges it. Duplicates are checked
+        only in the first call, when the mapping has only the keys that the file lists in it.
+        """
         if node not in self._flattened:
             self._flattened.add(node)
             self._refuse_doubles(node)

@@ -43,8 +43,9 @@ class Layout:
 
     @property
     def has_all_ports(self) -> bool:
-        """Whether the Kafka, AMQP and SQS ports are enabled. They are disabled if anyone on the network could use
-        them.
+        """Whether the generated file enables the Kafka, AMQP and SQS ports, which it does only on loopback or with TLS.
+
+        Otherwise anyone on the network could use them.
         """
         return self.is_local or self.tls
 

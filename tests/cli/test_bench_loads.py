@@ -210,7 +210,7 @@ async def test_a_benchmark_of_which_nothing_was_acknowledged_has_no_figures(
     stage: BenchCluster, cluster: FakeCluster
 ) -> None:
     cluster.script("Produce", *[Fault(refuse=InvalidArgument("no", field="batch"))] * 2)
-    with pytest.raises(CommandError, match=r"nothing was acknowledged.*INVALID_ARGUMENT"):
+    with pytest.raises(CommandError, match=r"no record was acknowledged.*INVALID_ARGUMENT"):
         await produce.measure(stage, FLOORS, setting(records=20))
 
 

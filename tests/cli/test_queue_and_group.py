@@ -171,7 +171,7 @@ async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -
         "ready": 2, "leased": 0, "delayed": 1, "parked": 1, "done": 1
     }  # fmt: skip
     late = await command("queue", "retry", "jobs", "mail", tokens[0], tokens[1])
-    assert (late.code, late.err.count("LEASE_EXPIRED"), "2 of 2 messages were rejected" in late.err) == (
+    assert (late.code, late.err.count("LEASE_EXPIRED"), "failed for 2 of 2 messages" in late.err) == (
         FAILED,
         2,
         True,
@@ -312,7 +312,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     assert [one["partition"] for one in left] == [0]
 
     unasked = await command("group", "delete", "readers")
-    assert (unasked.code, "confirmation needs a terminal" in unasked.err) == (2, True)
+    assert (unasked.code, "asks for confirmation, but standard input is not a terminal" in unasked.err) == (2, True)
     forgotten = await command("group", "delete", "readers", "--yes")
     assert (forgotten.code, forgotten.err) == (OK, "deleted group readers\n")
     gone = await command("group", "describe", "readers")

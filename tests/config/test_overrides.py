@@ -91,7 +91,7 @@ def test_no_two_keys_have_the_same_variable() -> None:
         ("NODES_2_HSOT", "a", "did you mean RAFTMQ_CFG_NODES_2_HOST?"),
         ("QQQ", "a", "the sections and top-level keys are cluster, nodes"),
         ("NODES_4_HOST", "a", "RAFTMQ_CFG_NODES_4_HOST: there is no node 4"),
-        ("NODES_2", "a", "write a mapping"),
+        ("NODES_2", "a", "a node's value must be a mapping"),
         ("NODES_2_KAFKA_PORT", "x", "should be a valid integer (set by RAFTMQ_CFG_NODES_2_KAFKA_PORT)"),
         ("LIMITS", "{a", "RAFTMQ_CFG_LIMITS: line 1"),
         ("NODES_BIND", "0.0.0.0", "is open to the network"),

@@ -70,8 +70,8 @@ class Resources(Names):
         bool,
         typer.Option(
             "--cluster",
-            help="Select the cluster itself as the resource. The describe and alter operations cover nodes and "
-            "quotas, and write covers users, ACLs and backups.",
+            help="Select the cluster itself as the resource. 'describe' and 'alter' control access to nodes and "
+            "quotas. 'write' controls access to users, ACLs and backups.",
         ),
     ] = False
 

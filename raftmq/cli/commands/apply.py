@@ -24,7 +24,7 @@ async def apply(
 
 
 async def offer(client: Client, **change: Any) -> None:
-    """Create a plan for `change` after a dry run (see ``Plans.make``), and print how to apply it."""
+    """Save a change that was previewed with --dry-run as a plan, and print the command that applies it."""
     try:
         plan = await client.plans.make(**change)
     except Unimplemented:

@@ -93,7 +93,7 @@ async def backup(
         )
     if outcomes.partial:
         raise CommandError(
-            "the backup is incomplete: this disk has only a part of some committed transactions",
+            "the backup is incomplete: this node's data directory holds only part of some committed transactions",
             hint="the backup can be restored, but the disk of another node may be more complete",
         )
 

@@ -28,7 +28,9 @@ DaysOption = Annotated[
 
 @contextmanager
 def signing() -> Iterator[None]:
-    """Convert a CertificateError to a usage error, with a hint to run the command where the CA's key is."""
+    """Convert a CertificateError from signing to a usage error that says to run the command on the host with the CA
+    key.
+    """
     try:
         yield
     except CertificateError as error:

@@ -80,7 +80,10 @@ def new_experiment(
         str, typer.Argument(metavar="NAME|FILE", help="The experiment's name, which creates NAME.yml, or its path.")
     ],
     application: Annotated[
-        bool, typer.Option("--application", help="Run your own application instead of the built-in workloads.")
+        bool,
+        typer.Option(
+            "--application", help="Write an experiment that tests your own application, not built-in workloads."
+        ),
     ] = False,
 ) -> None:
     """Write a commented experiment file, and beside it the JSON schema for editors."""
@@ -149,7 +152,8 @@ def run_experiment(
         typer.Option(
             "--previous-release",
             metavar="FILE",
-            help="The raftmq executable of an earlier release. Nodes run it until an 'upgrade' fault.",
+            help="The raftmq executable of an earlier release. Nodes start on it, and the experiment's 'upgrade' "
+            "fault switches them to this release.",
         ),
     ] = None,
     keep_data: Annotated[
@@ -225,7 +229,7 @@ def check_folder(
     junit_file: JunitOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Evaluate an earlier run again with the current checks, and regenerate its report."""
+    """Check the recorded history of an earlier chaos run again, and regenerate its verdict and report."""
     try:
         plan = Experiment.model_validate_json((folder / verdict.EXPERIMENT_FILE).read_text())
         seed = json.loads((folder / verdict.RUN_FILE).read_text())["seed"]

@@ -82,7 +82,7 @@ async def transfer_leader(
 
 
 async def _query_status(target: Target) -> status.Snapshot:
-    """Query the status without first fetching the topics.
+    """Query the cluster's status without first fetching topic metadata, so that this also works on an isolated node.
 
     A node that the controller's leader cannot reach does not know the topics, but still knows the other nodes. If no
     node responds at once, wait for the usual timeout.
@@ -98,7 +98,10 @@ async def _query_status(target: Target) -> status.Snapshot:
 
 
 async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Snapshot:
-    """Ask every node for its state, and merge the responses. `named` lists nodes that must exist."""
+    """Ask every node for its state, and merge the responses into one cluster status.
+
+    `named` lists the ids of the configured nodes, which are expected to respond.
+    """
     survey = await client.cluster.survey(named)
     cluster = survey.cluster
 

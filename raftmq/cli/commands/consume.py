@@ -46,8 +46,8 @@ class Membership:
         str,
         typer.Option(
             metavar="NAME",
-            help="Static member name in the group. The next consumer that joins with this name gets the same "
-            "partitions, which are reserved for 30 s.",
+            help="Instance id for static group membership. A consumer that rejoins with the same id within 30 s "
+            "gets the same partitions.",
         ),
     ] = ""
     assignor: Annotated[
@@ -161,7 +161,7 @@ async def consume(
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
-    """Return the consumer, and print a notice if it has not been assigned any partitions after 5 s."""
+    """Schedule a notice for the case that the consumer has no partitions after 5 s, and return the consumer."""
 
     def notify() -> None:
         if not consumer.assignment:

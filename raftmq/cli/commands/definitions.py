@@ -69,4 +69,8 @@ async def apply(
         output.notice(", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty")
     if counts[State.DIFFERENT] or counts[State.FAILED]:
         hint = "'raftmq topic alter' and 'raftmq queue set' change existing settings" if counts[State.DIFFERENT] else ""
-        raise CommandError("the cluster does not match the file", hint=hint, code=ExitCode.REFUSED)
+        raise CommandError(
+            "some definitions in the file differ from the cluster's, or could not be created",
+            hint=hint,
+            code=ExitCode.REFUSED,
+        )

@@ -207,7 +207,7 @@ def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> Non
 
 
 def _row(binding: BindingDescription) -> tuple[str, str]:
-    """Return what a binding matches, and where it leads."""
+    """Return a binding's table row: the routing key or headers that it matches, and its destination."""
     headers = ", ".join(f"{name}={compared_value(value)}" for name, value in binding.headers)
     fits = f"{binding.match} of {headers}" if headers else binding.routing_key
     return fits, f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"

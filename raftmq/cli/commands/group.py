@@ -188,7 +188,7 @@ async def reset(
 
 
 def _to(position: object, shift: int | None) -> dict[str, object]:
-    """Return the API's field for the target of an offset reset."""
+    """Convert the target of an offset reset (a keyword, offset, time or shift) to a field of the API request."""
     if isinstance(position, str):
         return {position: True}
     return (

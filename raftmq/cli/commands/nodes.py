@@ -136,7 +136,7 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
 
 
 async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None:
-    """Show the state of the cluster once partitions have had time for an election. Exit code 1 if it is UNAVAILABLE."""
+    """Print the cluster's status after a short wait for leader elections. Exits with code 1 if it is unavailable."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:

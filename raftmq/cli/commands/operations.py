@@ -83,7 +83,7 @@ async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOpt
 
 @client_command
 async def remove_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Remove a drained node, with all its processes, permanently. Its data directory can never rejoin."""
+    """Permanently remove a drained node and all its processes. The node cannot rejoin with its old data directory."""
     await _operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
 
 
@@ -284,7 +284,7 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
 
 
 def held_back(hold: VersionHold) -> str:
-    """Explain why, and for how long, the cluster version is held back although all nodes support a newer one."""
+    """Explain why a rolling upgrade is not finalized yet although all nodes are upgraded, and when it will be."""
     causes = []
     if hold.held_by:
         causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")

@@ -16,7 +16,10 @@ app = typer.Typer(help="Manage policies, which configure queues and exchanges by
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the policy.", show_default=False)]
 VhostOption = Annotated[str, typer.Option(help="The virtual host of the policy.")]
 OperatorOption = Annotated[
-    bool, typer.Option("--operator", help="Use an operator policy, which applies in addition to a queue's policy.")
+    bool,
+    typer.Option(
+        "--operator", help="Use an operator policy. As in RabbitMQ, it applies on top of a queue's regular policy."
+    ),
 ]
 
 

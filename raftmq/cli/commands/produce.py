@@ -43,8 +43,8 @@ class AcksName(Enum):
 AcksOption = Annotated[
     AcksName,
     typer.Option(
-        help="When a record is acknowledged: once it is on all in-sync replicas, on a quorum, on the leader, or "
-        "immediately."
+        help="Which replicas must store a record before it is acknowledged: all in-sync replicas, a quorum, the "
+        "leader, or none."
     ),
 ]
 
@@ -240,7 +240,9 @@ class _Sender:
         return self.enqueued - self.acknowledged - self._dropped
 
     def describe_unsent(self, end: BaseException) -> str:
-        """Describe how many records were acknowledged before the error `end` stopped the command."""
+        """Describe how many records were acknowledged before the command failed or was interrupted with the error
+        `end`.
+        """
         if isinstance(end, asyncio.CancelledError):
             others = f"; {self.unsettled:,} were not, but may have been stored" if self.unsettled else ""
             return f"interrupted: {self.acknowledged:,} records were acknowledged{others}"
@@ -273,7 +275,7 @@ class _Sender:
                 )
 
     def spread(self) -> str:
-        """Describe how many records went to each partition, with their offsets if they are scheduled."""
+        """Describe how many records went to each partition. For delayed delivery, also list their offsets."""
         return ", ".join(
             f"{count:,} in partition {partition}{self._scheduled.describe(self._topic, partition)}"
             for partition, count in sorted(self._per_partition.items())

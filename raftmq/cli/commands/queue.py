@@ -106,7 +106,9 @@ async def set_group(
     if_version: Annotated[
         int,
         typer.Option(
-            min=0, help="Apply the change only if the group's settings are at this version. 0 accepts any version."
+            min=0,
+            help="Apply the change only if the group's settings still have this version number, which guards against "
+            "concurrent changes. 0 accepts any version.",
         ),
     ] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,

@@ -168,7 +168,9 @@ class LeasedMessages:
         error: str = "",
         keys: Sequence[str] = (),
     ) -> None:
-        """Settle the messages, and report which of the deduplication `keys` were already recorded as processed."""
+        """Acknowledge, release, retry or dead-letter the messages, and report any duplicates among the deduplication
+        `keys`.
+        """
         known, processed = self.decoded(), [bytes_of(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
@@ -194,7 +196,7 @@ class LeasedMessages:
             output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
             raise CommandError(
-                f"{len(settled.refused)} of {len(self.tokens)} messages were rejected", code=ExitCode.FAILED
+                f"the request failed for {len(settled.refused)} of {len(self.tokens)} messages", code=ExitCode.FAILED
             )
 
 
@@ -215,7 +217,7 @@ async def ack(
     keys = processed_key or []
     if keys and len(keys) != len(held.tokens):
         raise typer.BadParameter(
-            f"got {len(keys)} for {len(held.tokens)} tokens; give one key per token",
+            f"give one key per token (keys: {len(keys)}, tokens: {len(held.tokens)})",
             param_hint="--processed-key",
         )
     await held.settle(target, "ack", keys=keys)
@@ -271,8 +273,8 @@ async def extend(
         bool,
         typer.Option(
             "--alone",
-            help="Change the lease of only these messages, not of others that were leased with them. With this "
-            "option, --lease can also shorten the lease, down to 0.",
+            help="Change the lease of only these messages. By default, messages that were received together share "
+            "one lease. With this option, --lease can also shorten the lease, down to 0.",
         ),
     ] = False,
 ) -> None:
@@ -472,10 +474,10 @@ class CommandPipe:
     """The client that sends the command's output as the reply to a request. If it is None, the output is published."""
 
     async def to_its_end(self, message: QueueMessage) -> PipeResult:
-        """Run the command and settle the message, even if this task is cancelled (by Ctrl-C or SIGTERM).
+        """Run the external command for a message and settle the message, finishing even after Ctrl-C or SIGTERM.
 
-        The command runs on after a cancellation. If its message were given up then, another worker would do the same
-        work at the same time, and the work would be done twice.
+        The command keeps running after a cancellation. If its message were released then, another worker would do the
+        same work at the same time, and the work would be done twice.
         """
         is_ending = asyncio.Event()
         step = asyncio.create_task(self._step(message, is_ending))

@@ -41,8 +41,8 @@ def restore(
         typer.Option(
             "--restore-id",
             metavar="ID",
-            help="The id that the restore on the first host printed. Pass it on all other hosts, so that their nodes "
-            "form one cluster.",
+            help="The id that 'raftmq restore' printed on the first host. Pass it when restoring all other hosts, so "
+            "that their nodes form one cluster.",
             show_default=False,
         ),
     ] = "",
@@ -95,7 +95,7 @@ def restore(
 
 
 def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
-    """Return the nodes to restore on this host, with their additional processes. Raises ConfigError, CommandError."""
+    """Return the ids of all broker processes to restore on this host. Raises ConfigError or CommandError."""
     if node is not None:
         host = cluster.host(node)
         return [host.node_id, *host.siblings]

@@ -1,4 +1,4 @@
-"""``raftmq sim`` simulates one whole cluster per seed in virtual time. The seed determines all faults."""
+"""``raftmq sim`` runs deterministic simulations of a cluster. Each random seed determines one run and its faults."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def sim(
         Path,
         typer.Option(
             metavar="FILE",
-            help="The file that records the result of each seed. It starts over when raftmq's source code changes.",
+            help="The file that records the result of each seed. It is reset when raftmq's source code changes.",
         ),
     ] = Path("data/sim.json"),
     as_json: JsonOption = False,
@@ -102,7 +102,7 @@ def _choose(known: Summary, number: int, start: int | None, *, resume: bool) -> 
 
 
 def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bool:
-    """Run the seeds. Returns False if the user interrupted the run before its last seed."""
+    """Run one simulation per random seed. Return False if the user interrupted the batch before its end."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, console=output.notices, transient=True) as progress, _interruptible() as interrupted:
         task = progress.add_task("seeds", total=len(seeds))

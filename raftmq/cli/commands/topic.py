@@ -204,7 +204,7 @@ async def describe(
         bool,
         typer.Option(
             "--touch",
-            help="Mark the topic as used, which restarts the idle timer of its 'unused' setting.",
+            help="Mark the topic as used, which postpones its automatic deletion under the 'unused' setting.",
         ),
     ] = False,
     as_json: JsonOption = False,

@@ -123,7 +123,9 @@ def _header_at(rows: Sequence[_Row], key: str) -> int | None:
 
 
 def _refuse_title(rows: Sequence[_Row]) -> None:
-    """Raise RowError if the first row could be either a title or a one-column header, which only --key can resolve."""
+    """Raise RowError if the first CSV row has only one non-empty field, since it may be a title instead of the
+    header.
+    """
     if rows and rows[0].is_title and len(rows[0].fields) > 2:
         title = "".join(rows[0].fields).strip()
         raise RowError(
@@ -137,7 +139,7 @@ def _refuse_title(rows: Sequence[_Row]) -> None:
 
 
 def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: bool) -> str | None:
-    """Return the delimiter that splits the header and the rows below it into the same columns.
+    """Choose the CSV delimiter that gives the header and the rows below it the same number of columns.
 
     If several do, `choose` picks one. Returns None if more lines are needed. Raises RowError.
     """
@@ -225,7 +227,7 @@ def name_of(delimiter: str) -> str:
 
 
 def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
-    """Return whether each delimiter is followed by a space that belongs to no field, as people type it.
+    """Return whether the CSV file has a padding space after each delimiter, as in ``a, b, c``.
 
     If only the header's names begin with spaces, those belong to the names. Returns None if more lines are needed to
     decide.
@@ -248,7 +250,7 @@ class IncompleteRow(Exception):
 
 
 def given(lines: Iterable[str]) -> Iterator[str]:
-    """Yield lines for ``csv``, and raise IncompleteRow if it asks for more because a quoted field has not ended."""
+    """Yield `lines` to a ``csv`` reader, and raise IncompleteRow if it reads past them inside a quoted field."""
     yield from lines
     raise IncompleteRow
 

@@ -22,7 +22,9 @@ LOOKAHEAD_LINES = 40
 
 
 def quoting_of(lines: Sequence[str], delimiter: str, width: int, *, final: bool) -> Quoting | None:
-    """Detect whether quotes enclose fields. The first of `lines` contains a quote; the header has `width` fields.
+    """Detect whether quotes are CSV quoting ("csv") or ordinary characters ("none").
+
+    The first of `lines` contains a quote, and the header has `width` fields.
 
     Returns "auto" for a single line that is valid either way, and None if the next line is needed to decide.
     """

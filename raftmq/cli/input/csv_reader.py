@@ -151,7 +151,7 @@ class CsvTable:
         elif quoting == "none":
             if self._unquoted_at:
                 raise RowError(
-                    f"a quote looks like an ordinary character here, but quotes enclose a field in line "
+                    "inconsistent quoting: a quote is an ordinary character here, but quotes enclose a field in line "
                     f"{self._unquoted_at}; choose with --quoting none or --quoting csv",
                     first,
                 )

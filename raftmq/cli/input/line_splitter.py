@@ -66,7 +66,7 @@ class ReadOptions:
 
 
 def encoding_of(name: str) -> str:
-    """Return the codec's own name for an encoding. Raises LookupError if the codec is not for text."""
+    """Return the canonical name of a text encoding. Raises LookupError if it is unknown or not a text encoding."""
     with contextlib.suppress(UnicodeError):
         b"x".decode(name)
     found = codecs.lookup(name).name
@@ -296,7 +296,8 @@ def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
 
 
 def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
-    """Return the bytes that end the first line of JSON or CSV, or None if the line is not complete yet.
+    """Detect the line ending (LF or CR) of a JSON or CSV file from its first line, or return None if that is
+    incomplete.
 
     A lone CR ends the line after a complete row, as on old Macs. Otherwise it belongs to a quoted field or to JSON
     whitespace. The first `searched` bytes are known to contain no line ending.

@@ -74,12 +74,12 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
 
 
 def noting(file: Path, *, quiet: bool = False) -> Note:
-    """Return a function that prints notes about how a file is read, or that discards them if `quiet` is set."""
+    """Return a function that prints notices about `file`, such as its detected format, unless `quiet` is set."""
     return lambda said: None if quiet else output.notice(f"{file}: {said}")
 
 
 def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
-    """Return an input error with its file name and line number. `line` is the last line that was read."""
+    """Convert a parse error to a CommandError with the file name and line number, which defaults to `line`."""
     at = error.line or line
     return CommandError(f"{file}{'' if at is None else f', line {at}'}: {error}", code=ExitCode.USAGE)
 

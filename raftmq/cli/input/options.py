@@ -55,7 +55,8 @@ ExactOption = Annotated[
     bool,
     typer.Option(
         "--exact",
-        help="Read the input byte for byte, without detecting byte order marks, CR LF, gzip, delimiters or blanks.",
+        help="Read the input byte for byte. This turns off the detection of byte order marks, CR LF line endings, "
+        "gzip, CSV delimiters and spaces after delimiters.",
     ),
 ]
 

@@ -68,16 +68,19 @@ def secret_of(seed: bytes, key_id: str, user: str) -> str:
 
 
 def seeds_in(text: bytes) -> dict[str, bytes]:
-    """Parse the file of seeds, the random values from which access key secrets are derived. Return the seeds in order,
-    keyed by names that reveal nothing about them. Other lines are ignored.
+    """Parse the file of seeds, which are the master secrets from which access key secrets are derived.
+
+    Return the seeds in file order, each keyed by a fingerprint that does not reveal it. Lines that are not seeds are
+    ignored.
     """
     found = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
     return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in found}
 
 
 class Seeds:
-    """A node's cached copy of the file with the seeds from which access key secrets are derived. `file` is None if the
-    cluster has no certificates, and therefore no such file.
+    """A node's cache of the seed file, which holds the master secrets from which access key secrets are derived.
+
+    `file` is None if the cluster has no certificates, and therefore no seed file.
     """
 
     def __init__(self, file: Path | None = None, clock: Callable[[], float] = time.monotonic) -> None:
@@ -98,12 +101,13 @@ class Seeds:
         return self._seeds
 
     async def for_new_keys(self) -> tuple[str, bytes]:
-        """Return the name and value of the seed (a random master secret) from which the secrets of new access keys are
-        derived. Raises PreconditionFailed if the node has no seed.
+        """Return the fingerprint and value of the master secret (seed) to use for new access keys.
+
+        Raises PreconditionFailed if this node has no seed.
         """
         if self._file is None:
             raise PreconditionFailed(
-                "this cluster has no 'tls:' section, so it accepts any access key and does not issue its own"
+                "cannot create an access key: cluster.yml has no 'tls:' section, so this cluster accepts any access key"
             )
         self._read_at = -math.inf  # the file may have been written just before this request
         for first in (await self.by_name()).items():

@@ -69,8 +69,10 @@ class AuditLog:
         may_write: Callable[[], bool] = lambda: True,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """Open the log. ``may_write`` returns False while the node may be downgraded to a release that rejects a data
-        directory with these files.
+        """Open the audit log in `directory`.
+
+        ``may_write`` returns False while the node may still be downgraded, because older releases reject a data
+        directory that contains audit log files.
         """
         self.dropped = 0
         """The number of lines that were dropped because the disk did not keep up."""

@@ -118,7 +118,9 @@ class Authenticator:
         return self.recall(authorization) or await self._check(authorization, address)
 
     def recall(self, authorization: str) -> Caller | None:
-        """Return the caller if this credential is cached and still valid."""
+        """Look up an ``authorization`` value in the cache of verified credentials, and return its caller if still
+        valid.
+        """
         known = self._known.get(self._name_of(authorization))
         if known is None or known.expires_s <= self._clock():
             return None
@@ -162,7 +164,11 @@ class Authenticator:
         return caller
 
     def session(self, token: str) -> Session:
-        """Return the valid session of a token. Raises Unauthenticated, or NotReady if this node cannot decide yet."""
+        """Verify a session token, and return its session.
+
+        Raises Unauthenticated if the token is invalid, expired or revoked, and NotReady if this node does not have the
+        cluster's signing secret yet.
+        """
         users = self._users()
         session = self._signing(users).read(token)
         if session is None:
@@ -265,7 +271,9 @@ class Authenticator:
     def sign_in(
         self, kind: SessionKind, name: str, version: int = 0, until_s: int = 2**62, lifetime_s: int = LIFETIME_S
     ) -> SignedIn:
-        """Issue a session to an authenticated caller. It ends at `until_s` at the latest."""
+        """Issue a session token for an authenticated user. It expires after `lifetime_s`, or at `until_s` if that is
+        earlier.
+        """
         if not Caller.user(name).name:
             raise Unauthenticated(NO_USER_IN_CERTIFICATE)
         users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
@@ -277,7 +285,10 @@ class Authenticator:
     async def sign_in_by_password(
         self, credential: bytes, address: str, *, is_encrypted: bool, lifetime_s: int = LIFETIME_S
     ) -> SignedIn:
-        """Issue a session for the credential NAME:PASSWORD. Raises the errors of `identify`."""
+        """Verify a ``NAME:PASSWORD`` credential, and issue a session token.
+
+        Raises Unauthenticated if it is wrong, and the other errors of `identify`.
+        """
         authorization = f"Basic {base64.b64encode(credential).decode()}"
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
         version = self._users().version(caller.name)
@@ -320,8 +331,9 @@ class Authenticator:
 
 
 def ended(session: Session, users: UserDirectory) -> bool:
-    """Return whether a session was revoked by a logout, the user's deletion or a password change. A node whose metadata
-    is older than the login trusts the token's signature.
+    """Return whether a session was revoked by a logout, the user's deletion or a password change.
+
+    If this node's metadata is older than the login, the session is trusted on the strength of its signature.
     """
     if users.has_ended(session.name, session.expires_s):
         return True

@@ -32,7 +32,10 @@ class CallerKind(Enum):
 
 @frozen
 class Caller:
-    """The principal that makes a request. Only users have a name, so no user name can impersonate a node."""
+    """The identity behind a request: a cluster node, a named user or an anonymous client.
+
+    Only users have a name, so no user name can impersonate a node.
+    """
 
     kind: CallerKind
     name: str = ""
@@ -46,8 +49,9 @@ class Caller:
 
     @classmethod
     def let_in(cls, name: str) -> Caller:
-        """Return the caller identity for `name`, which is the common name of a trusted certificate or a user that
-        another node has authenticated. An invalid user name gives `UNNAMED`.
+        """Return the caller for a user name that a trusted certificate or another node has already authenticated.
+
+        An invalid user name gives `UNNAMED`.
         """
         return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name)
 

@@ -18,9 +18,7 @@ Sees = Callable[[Resource, str], bool]
 
 
 def everything(_resource: Resource, _name: str) -> bool:
-    """Return True for every resource. This is the visibility filter for the cluster itself, and for all callers if ACLs
-    are off.
-    """
+    """A visibility filter that allows every resource. It is used for the cluster's own nodes, and when ACLs are off."""
     return True
 
 
@@ -63,15 +61,19 @@ class Permissions:
         return known
 
     def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
-        """Return whether `caller` was recently allowed to describe the resource. If so, an access-denied error does not
-        reveal the resource's existence, since the caller already knows of it.
+        """Return whether `caller` already knows that the resource exists, because it was recently allowed to describe
+        it.
+
+        If so, an access-denied error reveals nothing new.
         """
         return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
 
     def may_with_any(
         self, caller: Caller, resource: Resource, operation: Operation, vhost: VirtualHost | None = None
     ) -> bool:
-        """Return whether any rule allows `caller` this operation on some name, in `vhost` if that is given.
+        """Return whether an ACL allows `caller` to perform `operation` on at least one resource of this type.
+
+        If `vhost` is given, only resources in that virtual host count.
 
         Deny rules are not considered.
         """
@@ -83,8 +85,9 @@ class Permissions:
         )
 
     def may_use(self, caller: Caller, vhost: VirtualHost) -> bool:
-        """Return whether `caller` may connect to a virtual host. "/" admits everyone, and any other needs a rule that
-        allows something in it.
+        """Return whether `caller` may connect to an AMQP virtual host.
+
+        Everyone may connect to "/". Any other virtual host requires an ACL that allows the caller something in it.
         """
         if not vhost.prefix or caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True

@@ -38,8 +38,9 @@ class ProducerOwners:
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
     async def own(self, caller: Caller, first: int) -> int:
-        """Bind a range of producer ids to `caller`, by setting the high bits of its first id (`first`) to a tag derived
-        from the user name and the cluster secret, and return that id.
+        """Return the producer id `first` with a tag in its high bits that marks it as belonging to `caller`.
+
+        `first` is the start of a range of ids. The tag is derived from the user name and the cluster secret.
 
         If the cluster version is too old to have a secret, `first` is returned unchanged. Raises the errors of
         ``Controller.ensure_secret``.

@@ -43,7 +43,7 @@ def matches(verifier: Verifier, password: str) -> bool:
 
 
 def is_hash_of(algorithm: str, password_hash: bytes, password: str) -> bool:
-    """Return whether a decoded ``password_hash`` belongs to a publicly known password."""
+    """Return whether a decoded RabbitMQ ``password_hash`` is the hash of `password`, which is publicly known."""
     return password_hash[SALT_BYTES:] == _digest(algorithm, password_hash, password)
 
 

@@ -146,7 +146,7 @@ Rules = Mapping[str, UserRules]
 
 
 def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
-    """Return `rules` with each of `changed` replacing the rule for the same user, resource and name.
+    """Return a copy of the ACL `rules` in which `changed` replaces any rules for the same user, resource and name.
 
     A rule that neither allows nor denies anything is removed.
     """
@@ -172,8 +172,11 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
 
 
 def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
-    """Return a mutable copy of `mapping`. The copy must be fast, because each event copies the mappings that it
-    changes. ``dict(mapping)`` reads a proxy key by key, and takes thirty times as long."""
+    """Return a mutable copy of a read-only mapping, thirty times as fast as ``dict(mapping)``.
+
+    Speed matters because each metadata event copies the mappings that it changes, and ``dict`` reads a proxy key by
+    key.
+    """
     return cast("dict[KeyT, ValueT]", mapping) | {}
 
 

@@ -111,7 +111,7 @@ class ClientExchange:
         found = _attributes(challenge, "rsi")
         nonce, salt, iterations = found["r"], _decoded(found["s"]), int(found["i"]) if found["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
-            raise ScramError("the server's nonce does not match this login")
+            raise ScramError("the server's SCRAM nonce does not extend the nonce that the client sent")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
             raise ScramError(
                 f"the server's iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}, not {iterations}"

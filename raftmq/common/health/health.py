@@ -93,7 +93,7 @@ class Snapshot:
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
-        """The nodes grouped by host. Each list is keyed by the node id of the host's main process, which comes
+        """The broker processes grouped by host, keyed by the node id of each host's main process, which is listed
         first.
         """
         hosts: dict[int, list[ClusterNodeDescription]] = {}
@@ -115,7 +115,7 @@ class Snapshot:
 
     @property
     def views(self) -> Mapping[int, NodeView]:
-        """The nodes' reports about themselves. Nodes that run a release without such a report are left out."""
+        """Each node's report on its own local state, by node id. Nodes that are too old to send one are omitted."""
         answers = {} if self.survey is None else self.survey.views
         return {node: answer.view for node, answer in answers.items() if answer.view is not None}
 
@@ -206,7 +206,9 @@ def _fatal(snapshot: Snapshot) -> Iterator[str]:
 
 
 def _leaderless_controller(snapshot: Snapshot) -> str:
-    """Report a controller without a leader, as either a lost quorum or an election, which takes a second or two."""
+    """Return the health message for a controller without a leader: either the quorum is lost, or an election is
+    running.
+    """
     voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
     down = [node for node in voters if node in snapshot.away]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
@@ -257,7 +259,7 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def _links(snapshot: Snapshot) -> Iterator[str]:
-    """Report lost connections between running nodes, first those of the node that has lost the most."""
+    """Yield a health message for each network failure between running nodes, starting with the worst affected node."""
     lost = set(snapshot.lost)
     look = "although all of them are running: check the network between them"
     while lost:
@@ -275,7 +277,7 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
 
 
 def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:
-    """Return the reports of main processes. Additional processes have the same certificate and clock."""
+    """Return one node's status report per host, since the processes of a host share their certificate and clock."""
     additional = {node.info.node_id for node in snapshot.cluster.nodes if node.info.parent_node_id}
     return [(node, view) for node, view in sorted(snapshot.views.items()) if node not in additional]
 

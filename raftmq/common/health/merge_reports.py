@@ -39,7 +39,7 @@ class Survey:
 
     @property
     def lost(self) -> tuple[tuple[int, int], ...]:
-        """The (from, to) pairs of running nodes for which messages from the first do not reach the second."""
+        """The broken network links between running nodes, as (sender, receiver) pairs of node ids."""
         running = self.views.keys() | self.heard
         found: set[tuple[int, int]] = set()
         for node, said in self.views.items():
@@ -55,7 +55,7 @@ class Survey:
 
 @frozen
 class _Claim:
-    """A report from `node` that `leader` is the Raft leader in the term `epoch`."""
+    """One node's report of who leads a Raft group: `node` says that `leader` is the leader in term `epoch`."""
 
     node: int
     leader: int
@@ -63,7 +63,7 @@ class _Claim:
 
 
 def joined(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
-    """Join the descriptions that nodes gave, by node id, into a single description. Needs at least one."""
+    """Merge the cluster descriptions from one or more nodes, keyed by node id, into a single description."""
     claims = [
         _Claim(node, view.controller, view.controller_epoch)
         for node, view in views.items()
@@ -104,8 +104,9 @@ def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) 
 
 
 def _hears(said: ClusterDescription, node: int) -> bool:
-    """Return whether the node that sent the description `said` receives messages from `node`. This is assumed if its
-    release is too old to report its connections.
+    """Return whether the cluster description `said` shows that its sender receives messages from `node`.
+
+    This is assumed if the sender's release is too old to report its connections.
     """
     return said.view is None or any(link.node_id == node and link.heard for link in said.view.links)
 

@@ -72,8 +72,9 @@ def _prepared(views: Mapping[int, NodeView]) -> Progress:
 
 
 def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
-    """Yield what clients still need before ACLs can be enforced: certificates, logins and rules. `commands` generates
-    the commands that add the rules.
+    """Yield the remaining steps before ACLs can be enforced: the certificates, logins and rules that clients lack.
+
+    `commands` generates the commands that add the rules.
     """
     plain = {host for view in views.values() for host in view.plain_text_clients}
     if plain:

@@ -77,8 +77,9 @@ class ClusterNodeDescription:
 
 @frozen
 class VersionHold:
-    """The reason why the cluster version has not been raised, although all nodes support a newer one. Until it is
-    raised, the nodes can be downgraded.
+    """Explains why a rolling upgrade is not finalized, although all nodes support a newer cluster version.
+
+    Until the version is raised, the nodes can be downgraded.
     """
 
     version: int
@@ -93,8 +94,9 @@ class VersionHold:
 
 @frozen
 class ClusterVersion:
-    """The version of the formats in which nodes write data for each other. It rises automatically some time after all
-    nodes support a newer one.
+    """The cluster-wide data format version, and the progress of a rolling upgrade towards a newer one.
+
+    The version rises automatically some time after all nodes support a newer one.
     """
 
     version: int
@@ -120,7 +122,7 @@ class PlannedMove:
 
 @frozen
 class NodeShare:
-    """The replicas, leaderships and bytes that a node holds now, and after an operation."""
+    """A node's replica count, leader count and data size, before and after a planned cluster operation."""
 
     node_id: int
     replicas: int
@@ -142,7 +144,7 @@ class OperationPlan:
 
 @frozen
 class OperationDescription:
-    """A long-running change to the cluster's nodes or replicas."""
+    """A long-running cluster operation, such as a node drain or a replica move, with its progress."""
 
     operation_id: int
     """The operation's id, or 0 if it was only validated and not started."""
@@ -175,7 +177,7 @@ class OperationDescription:
 
 @frozen
 class NodeLink:
-    """The connections between a node and another node (`node_id`), as the first node knows them."""
+    """One node's report of its connectivity to the node `node_id`, in each direction."""
 
     node_id: int
     connected: bool
@@ -186,7 +188,7 @@ class NodeLink:
 
 @frozen
 class Restraint:
-    """A throttle: a condition that holds back the producers of a topic, or soon may."""
+    """A source of backpressure that rejects, delays or drops the records produced to a topic, or is about to."""
 
     topic: str
     partitions: tuple[int, ...]

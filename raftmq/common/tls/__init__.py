@@ -29,7 +29,7 @@ def node_name(node: int, cluster: str) -> str:
 
 
 def any_node_name(cluster: str) -> str:
-    """Return the name that every node's certificate has, for connections to an address whose node is not known yet."""
+    """Return the DNS name that all node certificates share, which is verified when the peer's node id is unknown."""
     return f"node.{cluster}.{DOMAIN}".lower()
 
 

@@ -98,7 +98,7 @@ def subject_names(found: x509.Certificate) -> tuple[str | None, list[tuple[str, 
 
 
 def pem_subject_names(pem: bytes) -> tuple[str | None, list[tuple[str, str]]]:
-    """Like ``subject_names``, for a certificate in PEM form. One that cannot be parsed has no names."""
+    """Return the common name and the alternative names of a PEM certificate, or ``(None, [])`` if it is invalid."""
     try:
         return subject_names(x509.load_pem_x509_certificate(pem))
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):

@@ -30,7 +30,7 @@ TLS_ANSWERS = (b"\x16", b"\x15")
 _SETTINGS = b"\x04"
 """The frame type SETTINGS, which is the fourth byte of gRPC's response to the connection preface."""
 _OF_KAFKA = struct.pack(">ihhih", 10, 18, 0, 0, -1)
-"""An ApiVersions request, which Kafka listeners answer for anyone. They close at once on anything but a request."""
+"""An ApiVersions request, which Kafka listeners answer without authentication. They disconnect on invalid input."""
 
 WRONG_PORT = "this port does not serve gRPC: connect to a node's `client_port`"
 
@@ -69,7 +69,7 @@ def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
 
 
 def speaks_tls(host: str, port: int) -> bool:
-    """Whether the gRPC server at an address accepts TLS. Raises OSError where there is no answer."""
+    """Whether the gRPC server at an address accepts TLS. Raises OSError if it does not respond."""
     if not (answer := _answer(host, port, client_hello())):
         raise ConnectionResetError
     return answer[:1] in TLS_ANSWERS

@@ -46,8 +46,10 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
 
 @frozen
 class _BetweenNodes:
-    """The TLS contexts for both ends of a connection between nodes. Each end requires a certificate from an authority
-    in ``roots``. ``caller_problem`` and ``answerer_problem`` check the names in it.
+    """The server and client TLS contexts for mutually authenticated connections between nodes.
+
+    Each end requires a certificate from an authority in ``roots``. ``caller_problem`` and ``answerer_problem`` check
+    the names in it.
     """
 
     answering: ssl.SSLContext

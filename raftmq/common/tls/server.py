@@ -88,7 +88,7 @@ class ServerTls:
         given = self.version
 
         def newest() -> _Configuration | None:
-            """Return the new TLS configuration, if any.
+            """Return the TLS configuration if the certificates were reloaded since the last call, and None otherwise.
 
             A gRPC thread calls this for each new connection while others wait.
             """

@@ -1,4 +1,4 @@
-"""``raftmq bench`` measures raftmq, and compares it with the baseline ("floor") of the machine.
+"""``raftmq bench`` benchmarks raftmq, and compares it with the raw gRPC and disk performance of the machine.
 
     command.py  has one subcommand per benchmark; suite.py has ``all``, for docs/speed.md
     common.py   has the options, the sequence of a run and the output that all subcommands share

@@ -53,7 +53,7 @@ class Floors:
 
     @property
     def durable_call(self) -> Floor:
-        """The baseline for a single durable write: one round trip plus one sync."""
+        """The lowest possible latency of a durable write on this machine: one gRPC round trip plus one fdatasync."""
         return Floor("bare unary echo + fdatasync of 4 KB", self.unary_one.p50 + self.sync_small.p50)
 
     def result(self, directory: Path) -> Result:

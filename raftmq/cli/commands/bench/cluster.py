@@ -141,7 +141,9 @@ async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
 
 
 async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
-    """Check that a topic that was empty holds all acknowledged records, plus at most those with an unknown outcome."""
+    """Check that the topic's record count equals the number acknowledged, plus at most those with an unknown
+    outcome.
+    """
     there = sum((await bench.high_watermarks(topic)).values())
     passed = acknowledged <= there <= acknowledged + unknown
     doubtful = f", {unknown:,} with an unknown outcome" if unknown else ""

@@ -161,7 +161,7 @@ async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
 
 
 def where_the_load_is(*, own: bool) -> str:
-    """Return a note that says which processes share this machine's cores."""
+    """Return a note for the benchmark report that says which processes competed for this machine's CPU cores."""
     cores = len(os.sched_getaffinity(0))
     nodes = (
         "the three nodes, the load generator and the measurement" if own else "the load generator and the measurement"

@@ -31,7 +31,9 @@ def connect(addresses: str) -> Client:
 
 @asynccontextmanager
 async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.aio.Channel]]:
-    """Open a channel to each address, for loads that use the generated stubs. Raises RaftmqError."""
+    """Open an authenticated gRPC channel to each address, for benchmarks that bypass the Python client. Raises
+    RaftmqError.
+    """
     channels = {address: open_channel(address, certificate(), OPTIONS) for address in addresses}
     await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
     shown = await _identity(next(iter(channels)))

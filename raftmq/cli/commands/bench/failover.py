@@ -100,7 +100,7 @@ async def measure(
 
 
 def pauses(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
-    """Return the longest produce outages from each kill to the restart, and from each restart to full recovery."""
+    """Return percentiles of the longest gap in produce acknowledgements after each kill, and after each restart."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
     return statistics.percentiles(at_kill), statistics.percentiles(at_return)

@@ -32,7 +32,7 @@ class LatencySamples:
 
 @frozen
 class SequentialLoad:
-    """A load that sends the next record only when the previous one has been acknowledged."""
+    """A benchmark workload that sends the next record only when the previous one has been acknowledged."""
 
     addresses: str
     topic: str

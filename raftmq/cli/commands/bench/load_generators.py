@@ -1,4 +1,4 @@
-"""Defines the producer and consumer loads, which run in separate processes."""
+"""Defines the benchmark's producer and consumer workloads ("loads"), which run in separate processes."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class Setting:
 
 @frozen
 class ProduceLoad:
-    """A load in which one producer writes to some partitions of a topic."""
+    """A benchmark workload in which one producer writes to some partitions of a topic."""
 
     addresses: str
     topic: str
@@ -246,7 +246,7 @@ class ConsumeResults:
 
 @frozen
 class ConsumeLoad:
-    """A load that reads from the given offsets. The client itself raises an error for a missing or duplicate record."""
+    """A benchmark workload that consumes from the given offsets. The client fails on a missing or duplicate record."""
 
     addresses: str
     topic: str

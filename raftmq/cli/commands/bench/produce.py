@@ -77,19 +77,19 @@ async def load(
     outcomes, usage = await cluster.run(producers, others, warm_up(setting))
     produced = together(outcomes)
     if not produced.samples:
-        raise CommandError(f"nothing was acknowledged; errors: {dict(produced.failures)}")
+        raise CommandError(
+            f"the benchmark failed because no record was acknowledged; errors: {dict(produced.failures)}"
+        )
     return produced, usage
 
 
 def warm_up(setting: Setting) -> float:
-    """Return the seconds after which memory growth is measured."""
+    """Return the warm-up time in seconds, during which the nodes' memory growth is not measured."""
     return min(WARM_UP_SHARE * (setting.seconds or 0.0), WARM_UP_SECONDS_MAX)
 
 
 async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
-    """Check that no record failed, and that the initially empty topic holds all acknowledged records, plus at most
-    those with an unknown outcome.
-    """
+    """Run the produce benchmark's correctness checks: no record failed, and the topic has all acknowledged records."""
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
         await counted(cluster, topic, produced.acknowledged, produced.unknown),

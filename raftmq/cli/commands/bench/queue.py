@@ -122,7 +122,7 @@ async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, 
     load = await _receive_load(cluster, setting, topic, WORK, setting.messages, setting.seconds)
     (taken,), usage = await cluster.run({"workers": load})
     if not taken.settled:
-        raise CommandError(f"nothing was acknowledged; errors: {dict(taken.failures)}")
+        raise CommandError(f"the benchmark failed because no message was acknowledged; errors: {dict(taken.failures)}")
     calls = (len(taken.received) + len(taken.settled)) / (taken.settled[-1].at - taken.began)
     return Part(
         figures=(
@@ -253,7 +253,7 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
     await cluster.client.groups.reset(group, topic.name, 0)  # the group exists, and has a coordinator
     coordinator = (await cluster.client.groups.describe(group)).coordinator
     if coordinator is None:
-        raise CommandError("no node knows the group's coordinator")
+        raise CommandError("cannot measure offset commits: the consumer group has no known coordinator")
     nodes = await cluster.addresses_of_nodes()
     leader = (await cluster.leaders(topic))[0]
     load = CommitLoad(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
@@ -290,7 +290,7 @@ def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed:
 async def _receive_load(
     cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
 ) -> ReceiveLoad:
-    """Create a queue group, and return the load that receives from it."""
+    """Create a queue group, and return a benchmark workload whose workers receive its messages."""
     await cluster.client.queues.set_group(topic.name, group)
     batch = HOLD_BATCH if group == HOLD else setting.batch
     return ReceiveLoad(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
@@ -339,7 +339,7 @@ class ReceiveResults:
 
 @dataclass
 class ReceiveLoad:
-    """A load of queue workers, each with one request in flight.
+    """A benchmark workload of queue workers that receive messages, each with one request in flight.
 
     A worker receives messages and acknowledges them, unless the group is `HOLD`. It moves to the next partition when
     one is empty. All workers stop when the time is up or `expected` messages have arrived.

@@ -38,7 +38,7 @@ class Floor:
 
 @frozen
 class Figure:
-    """One measured value, with its name and unit."""
+    """One value that a benchmark measured, such as a throughput, with its name, unit and optional baseline."""
 
     name: str
     value: float
@@ -48,7 +48,7 @@ class Figure:
 
     @property
     def ratio(self) -> float | None:
-        """The value divided by its baseline, or None without a baseline."""
+        """The measured value divided by the machine's baseline, or None if it has no baseline."""
         return self.value / self.floor.value if self.floor is not None and self.floor.value else None
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ class Figure:
 
     @property
     def against(self) -> str:
-        """The ratio to the baseline as text, with the baseline's name and value, or "" without a baseline."""
+        """Describes the value relative to the machine's baseline, as in "0.50 of NAME (2 ms)", or is "" without one."""
         if self.floor is None or self.ratio is None:
             return ""
         return f"{self.ratio:.2f} of {self.floor.name} ({number(self.floor.value)} {self.unit})"

@@ -38,7 +38,7 @@ DEADLINE_SECONDS = 30.0
 
 @dataclass(frozen=True)
 class CallsBenchmark:
-    """Measure single-record requests sent directly to the leader: one per call, or batched by the Python client."""
+    """Measure produce requests with one record each. With --packed, the Python client batches them instead."""
 
     seconds: SecondsOption = 10
     size: SizeOption = 100
@@ -87,7 +87,9 @@ class CallsBenchmark:
         outcomes, usage = await cluster.run({f"caller {position}": load for position in range(1, self.producers + 1)})
         produced = together(outcomes)
         if not produced.samples:
-            raise CommandError(f"nothing was acknowledged; errors: {dict(produced.failures)}")
+            raise CommandError(
+                f"the benchmark failed because no record was acknowledged; errors: {dict(produced.failures)}"
+            )
         checks = await produce.checked(cluster, topic.name, produced)
         await cluster.drop_topic(topic.name)
         floor = floors.stream if self.stream or self.packed else floors.calls

@@ -1,4 +1,4 @@
-"""Runs each load in its own process, because clients are CPU-bound and must not share an interpreter.
+"""Runs each benchmark workload in its own process, because CPU-bound clients must not share an interpreter.
 
 main process            worker
 Worker(load)  ───────>  connects, prepares

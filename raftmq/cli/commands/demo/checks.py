@@ -151,7 +151,9 @@ def _hold(
     evidence: str,
     violations: Sequence[str] = (),
 ) -> Check:
-    """Run the correctness checks `properties` on the demo's history. Any `violations` also fail the result."""
+    """Run the checkers in `properties` on the demo's history, and combine their findings with `violations` into one
+    pass or fail result.
+    """
     found = [check(history) for check in properties]
     return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)
 

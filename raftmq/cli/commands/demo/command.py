@@ -168,9 +168,9 @@ CONFIG_NAME = "cluster.yml"
 
 
 def prepare(config: Path, directory: Path) -> ClusterConfig:
-    """Empty the demo's directory, and return the configuration of a new run. Raises CommandError or ConfigError.
+    """Empty the demo's directory, and return the configuration of its cluster. Raises CommandError or ConfigError.
 
-    Without a cluster.yml here there are three nodes all the same; a file that was named must exist.
+    If the default cluster.yml does not exist, the cluster has three nodes. A file that the user named must exist.
     """
     pattern = load(config) if config != DEFAULT_CONFIG or config.exists() else None
     clear(directory)
@@ -199,7 +199,9 @@ def clear(directory: Path) -> None:
 
 
 def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
-    """Return a loopback configuration with its data in `directory`, based on `pattern` if that has enough nodes.
+    """Build the demo cluster's configuration, with nodes on loopback and data in `directory`.
+
+    The user's configuration, `pattern`, serves as the template if it has enough nodes.
 
     The ports of `pattern` are kept if all of them are free. Otherwise, all are replaced by free ones.
     """

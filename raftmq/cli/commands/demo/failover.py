@@ -230,7 +230,7 @@ async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
 
 
 def _row(value: bytes | None) -> int:
-    """Return the row number in a record, or -1 for a foreign record, which the checks will report."""
+    """Return the dataset row number that a record's value contains, or -1 if the demo did not write the record."""
     try:
         return int(json.loads(value or b"")[ROW])
     except (ValueError, KeyError, TypeError):

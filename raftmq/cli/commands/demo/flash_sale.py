@@ -147,7 +147,7 @@ class FlashSale:
         await asyncio.gather(*(node.close() for node in nodes))
 
     async def _offer(self, node: NodeChannel, partition: int) -> None:
-        """Send one basket of records without retries, and record the outcome."""
+        """Send one batch of the sale's records without retries, and record whether it was accepted."""
         sale = self._sale
         numbers = range(sale.offered, sale.offered + BASKET)
         sale.offered += BASKET
