@@ -5,14 +5,14 @@
             receipt = await producer.send(b"hello", key=b"customer-7")
 
 The client and the errors (``except raftmq.Overloaded``) are imported from here; the broker lives in the packages below
-(see docs/architecture.md for the layers). Names of the client are loaded when they are first used: the packages below
-need no gRPC to be imported.
+(see docs/architecture.md for the layers). The client is loaded on first use, so that the subpackages can be imported
+without gRPC.
 """
 
 from typing import TYPE_CHECKING
 
 from raftmq import _aliases, errors
-from raftmq.errors import *  # noqa: F403  every error has its short name here
+from raftmq.errors import *  # noqa: F403  re-exports all errors
 from raftmq.errors import Outcome, RaftmqError
 
 if TYPE_CHECKING:

@@ -5,4 +5,4 @@ import sys
 from raftmq.client import blocking
 from raftmq.client.blocking import *  # noqa: F403  for type checkers
 
-sys.modules[__name__] = blocking  # one module, however it is reached: what is set in it holds everywhere
+sys.modules[__name__] = blocking  # both import paths give the same module object

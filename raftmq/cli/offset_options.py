@@ -24,7 +24,7 @@ Position = Literal["earliest", "latest"] | int | datetime
 def start_of(text: str, now: datetime, option: str = "--from") -> Position:
     """Parse the position at which a command begins to read. Raises typer.BadParameter.
 
-    Digits alone are an offset: `check_reached` finds out whether the topic can have such an offset.
+    A bare number is an offset. `check_reached` checks that it is not beyond the end of the topic.
     """
     if text == "earliest":
         return "earliest"

@@ -251,8 +251,7 @@ class LocalCluster:
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
         """Wait until each of `nodes` (by default, all running ones) knows a controller and reports all of them as live.
 
-        Raises SupervisorError when `timeout` seconds are over, or as soon as one of the processes has ended or waits
-        for an operator.
+        Raises SupervisorError after `timeout` seconds, or as soon as a process exits or needs an operator.
         """
         awaited = tuple(nodes) if nodes is not None else self.running
         processes = [number for node in awaited for number in self.config.node(node).entry.process_ids]

@@ -42,7 +42,7 @@ def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
         span = timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
         return now + span if ahead else now - span
     if text.isdecimal() and len(text) != len("20260131"):
-        # Python takes the digits of some times since 1970 for a date of centuries ago.
+        # Python would misread some Unix timestamps as dates that are centuries in the past.
         raise ValueError(text)
     parsed = datetime.fromisoformat(text)
     return _shown_at(parsed) if parsed.tzinfo is None else parsed.astimezone(UTC)

@@ -546,7 +546,7 @@ class GroupConsumer:
         except RaftmqError:
             await self._remove(new)  # after a retriable error, assign them and run the callback again
             raise
-        self._turn += [self._owned[key] for key in new]  # no record of them is returned before this line
+        self._turn += [self._owned[key] for key in new]  # their records are returned only from here on
         self._changed.set()
         self._due.set()  # leaderless partitions may still have to be started
 

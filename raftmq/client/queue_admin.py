@@ -658,7 +658,7 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
     """Convert settings to their protobuf message. Raises InvalidArgument, naming the setting."""
     message = queue_pb2.QueueGroupSettings()
     for setting in QUEUE_GROUP_SETTINGS:
-        if setting.low and getattr(settings, setting.name) == 0:  # nodes of earlier versions take 0 for the default
+        if setting.low and getattr(settings, setting.name) == 0:  # older releases interpret 0 as the default
             text = f"{setting.name} must be greater than 0; its default is {setting.default}"
             raise InvalidArgument(text, field=f"settings.{setting.name}")
     QUEUE_GROUP_SETTINGS.write(

@@ -79,7 +79,7 @@ def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
 class QueueMessage:
     """A message that is leased to this worker. Settle it once, with one of its methods or with ``async with``:
 
-        async with message:       # acknowledged at the end of the block; retried where the block raises
+        async with message:       # acknowledged at the end of the block; retried if the block raises
             await handle(message.value)
 
     Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
@@ -369,7 +369,7 @@ class QueueMessage:
         if self._requested is not None:
             await asyncio.sleep(0)  # the application may have wrapped it in a task, which starts now
         if self._requested is not None and not self.is_settled:
-            with contextlib.suppress(RaftmqError):  # `_settle_error` has it
+            with contextlib.suppress(RaftmqError):  # the error is kept in `_settle_error`
                 await self._requested(self)
         return None if self.is_settled else self._settle_error
 
@@ -387,7 +387,7 @@ class QueueMessage:
         if self.is_settled:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()
-        with contextlib.suppress(RaftmqError):  # `error` is more important
+        with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
             if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
                 text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
                 return await self.retry(error=f"{type(error).__name__}: {text}")

@@ -170,7 +170,7 @@ class Tracing:
         if self.is_idle() and not any(record.headers for record in records):
             return nullcontext()
         if (present := self._work()) is not None and present[0] == work:
-            return nullcontext()  # `async with message`, say, in a function that `QueueWorker.run` has called
+            return nullcontext()  # already traced, as with `async with message` in a `QueueWorker.run` handler
         return self._process(records, group, work)
 
     @contextmanager

@@ -3,13 +3,13 @@
 Every gRPC status that raftmq itself sends has these trailers::
 
     grpc-status-details-bin   google.rpc.Status with ErrorInfo{reason, domain "raftmq", metadata}, ErrorDetail, and
-                              RetryInfo where a time to wait is known, QuotaFailure with QUOTA_EXCEEDED
+                              RetryInfo if a retry delay is known, QuotaFailure with QUOTA_EXCEEDED
     raftmq-reason             the same reason
     raftmq-outcome            NOT_APPLIED, UNKNOWN or APPLIED
-    raftmq-field              path of the refused field; absent where no field is to blame
-    raftmq-retriable          "true" where the same request may succeed later, else "false"
-    raftmq-retry-after-ms     how long to wait before that; absent where no time is known
-    raftmq-metadata-NAME      a pair of the metadata, such as next_offset, where it is short printable ASCII
+    raftmq-field              path of the rejected field, if the error concerns one
+    raftmq-retriable          "true" if the same request may succeed later, else "false"
+    raftmq-retry-after-ms     how long to wait before a retry, if that is known
+    raftmq-metadata-NAME      one metadata entry, such as next_offset, if it is short printable ASCII
 
 The plain trailers are for languages that have no convenient support for google.rpc.Status.
 
@@ -55,7 +55,7 @@ FIELD_TRAILER = "raftmq-field"
 RETRIABLE_TRAILER = "raftmq-retriable"
 RETRY_AFTER_TRAILER = "raftmq-retry-after-ms"
 METADATA_TRAILER = "raftmq-metadata-"
-"""Prefix of the trailer for a pair of metadata; the name of the pair follows."""
+"""The prefix of the trailer for a metadata entry. The entry's name follows it."""
 
 MAX_MESSAGE_BYTES = 512
 MAX_FIELD_BYTES = 256

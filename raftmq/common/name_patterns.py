@@ -194,7 +194,7 @@ class TopicPattern:
         while (char := self._peek()) and char in "*+?{":
             self._at += 1
             low, high = {"*": (0, None), "+": (1, None), "?": (0, 1)}.get(char) or self._bounds()
-            if self._peek() == "?":  # as few as possible: the same names match
+            if self._peek() == "?":  # a lazy quantifier matches the same names
                 self._at += 1
             part = self._repetition(part, low, high)
         return part

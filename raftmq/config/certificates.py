@@ -3,7 +3,7 @@
 ca.pem        authorities that are trusted: goes to all nodes and clients
 ca.key        signs certificates: stays where it was made, and goes to no node
 node-1.pem    certificate of node 1: goes to that node alone, with node-1.key
-access.seed   derives the secrets of access keys: goes to all nodes, and to nobody else
+access.seed   derives the secrets of access keys: goes to all nodes, and nowhere else
 admin.pem     a client's key, certificate and authorities in one file; commands use this file automatically
 """
 

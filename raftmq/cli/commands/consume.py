@@ -215,7 +215,7 @@ class _Printer:
 
     async def run(self, consumer: Consumer | GroupConsumer) -> None:
         if isinstance(consumer, GroupConsumer) and self.maximum is not None:
-            # A member of a group commits whole batches, even if only their first records are printed.
+            # A group member commits whole batches, even if only their first records are printed.
             await self._print((record,) async for record in consumer)
         else:
             await self._print(batch.records async for batch in consumer.batches())

@@ -76,12 +76,12 @@ async def _up(config: Path, detach: bool) -> None:
         if not detach:
             if problem is not None:
                 output.complain(problem.message)
-            with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM: the way this command is meant to end
+            with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM is the normal way to end this command
                 await _watch(cluster)
     except BaseException:
         await _stop(cluster, started)
         raise
-    if detach:  # the nodes go on running, even if their state cannot be shown
+    if detach:  # the nodes keep running, even if their state cannot be shown
         await _announce(cluster, problem)
     else:
         await _stop(cluster, started)

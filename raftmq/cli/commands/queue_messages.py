@@ -498,7 +498,7 @@ class CommandPipe:
         )
         if ended.returncode:
             if is_ending.is_set():
-                await message.release()  # Ctrl-C has ended the command, too: the message has not failed
+                await message.release()  # Ctrl-C also ended the command, so this is not a failure
             else:
                 await message.retry(error=f"{self.words[0]} exited with status {ended.returncode}")
             return "failed"

@@ -206,7 +206,7 @@ class Lines:
     def _of_unmarked(self, head: bytes) -> str:
         """Detect the encoding of text without a byte order mark, with "" for UTF-8. Raises RowError for an archive.
 
-        Only text in UTF-16 has NUL bytes: every other byte of Latin letters.
+        UTF-16 is recognized by its NUL bytes, since each Latin letter has one.
         """
         for begin, what in _ARCHIVES.items():
             if head.startswith(begin):

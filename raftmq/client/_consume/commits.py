@@ -40,7 +40,7 @@ RebalanceCallback = Callable[[Sequence[Partition]], object]
 """Called with (topic, partition) pairs; may be asynchronous."""
 
 BEGIN_WITHIN_MS = 5_000
-"""How long the lookup of starting offsets waits for leaderless partitions. An election is over by then."""
+"""How long the lookup of starting offsets waits for leaderless partitions. That covers a leader election."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class Owned:
     committed: int = -1
     """The committed offset when this member lost the partition, or -1 if there was none."""
     former: Owned | None = None
-    """This member's state of the partition when it last lost it. No offset has been committed since."""
+    """The partition's state when this member last lost it. No offset has been committed since."""
     held: int | None = None
     """The records from this offset on belong to an open transaction."""
 
@@ -118,7 +118,7 @@ class Owned:
             while batch is not None and batch.records[-1].offset < self.done:
                 batch = self.fetcher.take()
         except NotFound:
-            return False  # the topic was deleted: the answer to the next heartbeat no longer assigns the partition
+            return False  # the topic was deleted, so the next heartbeat response revokes the partition
         if batch is None:
             # All fetched records are processed. Records that were removed before they were read are skipped, and are
             # not reported as missed again.
@@ -316,7 +316,7 @@ class Commits:
         self.committed: dict[Partition, int] = {}
         """Committed offsets, as far as this member knows them."""
         self._topic_ids: dict[Partition, int] = {}
-        """Topic ids of the partitions in the last `fetch` of each: this member's commits are for the same topics."""
+        """The topic id of each partition as of its last `fetch`. Commits are sent with these ids."""
         self._calls = calls
         self._membership = membership
         self._timeout_ms = timeout_ms
@@ -389,7 +389,7 @@ class Commits:
                 refused = dict.fromkeys(wanted, error)
             self.committed.update({key: offset for key, offset in wanted.items() if key not in refused})
             if only_advances and any(map(_goes_back, refused.values())):
-                # An earlier commit, whose answer was lost, has been applied: these offsets are committed already.
+                # An earlier commit was applied but its response was lost, so these offsets are committed.
                 await self._learn({key: topic_ids[key] for key in refused})
                 refused = {key: error for key, error in refused.items() if not _goes_back(error)}
             return refused

@@ -39,7 +39,7 @@ ANSWER_MARGIN_MS = 5_000
 """How much longer than the long poll itself the response may take."""
 BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
 """The long-poll durations after a fetch that returned records, and for the fetch that keeps a connection from going
-silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
+silent (``connection_monitor.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
 
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024

@@ -379,8 +379,9 @@ class Membership:
     def _check_expiry(self) -> None:
         """Stop reading all partitions if the session may have expired, because other members may own them now.
 
-        The next response shows whether it has. Rejoining needlessly would leave the old member id in the group with
-        partitions that nobody reads. With an instance id, it would also evict the member that has taken the id over.
+        The next heartbeat response shows whether the session has expired. Rejoining needlessly would leave the old
+        member id in the group with partitions that nobody reads. With an instance id, it would also evict the member
+        that has taken the id over.
         """
         if self.epoch and not self._is_doubtful and asyncio.get_running_loop().time() >= self._valid_until:
             self._is_doubtful = True

@@ -63,7 +63,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # A cut cable causes no error. On an idle connection, only pings leave packets unacknowledged, and the second option
     # limits how long the kernel waits for those. The third limits the wait for a ping's reply, which queues behind all
-    # other data on the connection. link.py detects a silent node sooner.
+    # other data on the connection. connection_monitor.py detects an unresponsive node sooner.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.ping_timeout_ms", 60_000),
@@ -376,7 +376,7 @@ class NodeChannel:
                 self._sent.end(load.sent)
                 self._received.end(load.received)
             link.end(is_heard=is_heard)
-        # Outside the handler: the gRPC error repeats the text and would only lengthen every traceback.
+        # Raise outside the handler, because chaining the gRPC error would only repeat its text.
         raise error
 
     def _begin(self, load: Load, timeout_ms: int) -> int:

@@ -69,7 +69,7 @@ class ThroughputEstimator:
     def doubt(self) -> None:
         """Reset the throughput estimate to its initial value after a connection was dropped during a large transfer.
 
-        If the node was running, the link must be very slow.
+        If the node was still running, the connection must be very slow.
         """
         if self.in_flight >= SMALL_BYTES:
             self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True

@@ -188,9 +188,9 @@ class LoopThread:
         """One future for each application thread that waits in `run`."""
         self._exit: BaseException | None = None
         self._left: frozenset[Future[Any]] = frozenset()
-        """The waits that `_exit` has ended."""
+        """The waits that were interrupted to raise `_exit`."""
         self._is_exit_due = False
-        """Whether `_exit` has yet to end a wait."""
+        """Whether `_exit` still has to be raised in an application thread."""
         self._is_stopping = False
         self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
         self._thread.start()

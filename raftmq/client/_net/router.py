@@ -246,7 +246,7 @@ class MetadataCache:
     def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:
         """Update the cached metadata with a topic change that this client made, which avoids fetching all topics again.
 
-        Returns False if the image still needs a refresh.
+        Returns False if the metadata still needs a refresh.
         """
         if not self.image.nodes or version <= self.image.version:
             return False

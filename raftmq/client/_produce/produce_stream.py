@@ -69,8 +69,8 @@ class ProduceStream:
     ) -> broker_pb2.ProduceResponse:
         """Send `request`, and return its response. Requests for one partition are sent in call order.
 
-        The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, which is
-        "bare" (`grpc_status.is_bare`) if it does not come from the node.
+        The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, for
+        which `grpc_status.is_bare` is true if it comes from the transport.
         """
         if self._session is None or self._session.is_over:
             self._session = _Session(self._open_call, self._translate)

@@ -85,7 +85,7 @@ class ProducerIdManager:
         self._newest: Identity | None = None
         self._next = SingleFlight("raftmq-producer-id", self._ask)
         self._failure: RaftmqError | None = None
-        """The error of the last attempt to get an identity, or None if it succeeded."""
+        """The error of the last request for a producer id, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return the current producer id and epoch. If they equal `stale`, first request a new epoch from the cluster.
@@ -186,7 +186,7 @@ class PartitionSender:
         self._next_sequence = 0
         self._acked_epoch = 0
         self._topic_id: int | None = None
-        # Invariant: the three fields above belong to the present identity.
+        # Invariant: the three fields above belong to the current producer id and epoch.
 
     # -- filling
 

@@ -35,7 +35,7 @@ TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 2**31 - 1
 ATTEMPT_MS = 5_000
 """Time for one attempt of a call to the coordinator."""
 WITHIN_MS_MIN = 30_000
-"""Requests are retried for at least this long. An election is over by then."""
+"""Requests are retried for at least this long. That is long enough for a leader election."""
 ABORT_MS = 5_000
 """How long a failed block tries to abort its transaction. After that, the transaction's timeout aborts it."""
 IDLE_S = 24 * 3_600

@@ -28,7 +28,7 @@ Handle = Callable[[QueueMessage], object]
 """An ``async def``, or a plain function, which runs on a thread."""
 AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
 OnAcknowledged = Callable[[Sequence[QueueMessage], Results], None]
-"""Receives messages whose acknowledgement has ended, and the errors of those for which it failed."""
+"""Receives the messages whose acknowledgement has finished, and the errors of those that failed."""
 
 
 class MessageSource(Protocol):

@@ -25,7 +25,7 @@ ABANDONED_MAX = 10_000
 RETRY_S = 0.1
 """Pause after an extension that failed."""
 BLOCKED_S = 1.0
-"""An event loop that is late by this, and by a third of a lease, was blocked by the application."""
+"""The event loop counts as blocked if it is late by more than both this and a third of a lease."""
 LONG_LEASES = 10
 """A warning is logged if processing takes longer than this many lease periods."""
 

@@ -39,7 +39,7 @@ TOKEN_BYTES_MAX = 8 * 1024
 USABLE = "RSA of 2048 bits or more, ECDSA with P-256, P-384 or P-521, or Ed25519"
 """Describes the key types that are accepted for signatures."""
 _ED25519 = ("EdDSA", "Ed25519")
-"""The old name comes first: nodes and clients of earlier releases know no other."""
+"""The old name comes first, because earlier releases know only that name."""
 
 _log = structlog.get_logger(__name__)
 

@@ -28,7 +28,8 @@ then.
 PROVEN_S = 120
 """For this long after login, a session proves that its holder knows the password. Later, it may have been copied."""
 COOKIE_LIFETIME_S = LIFETIME_S - PROVEN_S
-"""The lifetime of a browser session, which never gives that proof: machines are shared, and pages are left open."""
+"""The lifetime of a browser session. It never proves knowledge of the password, as pages are left open on shared
+machines."""
 _SIGNATURE_BYTES = 32
 _HEAD = struct.Struct(">BQQ")
 """Kind, version and expiry."""
@@ -49,7 +50,7 @@ class Session:
     version: int
     """The user's version at login, or 0 for a CERTIFICATE session."""
     expires_s: int
-    """The expiry in seconds since the Unix epoch, which also identifies the session among its user's."""
+    """The expiry in seconds since the Unix epoch, which also identifies the session among those of its user."""
 
     @property
     def proven_until_s(self) -> int:

@@ -159,7 +159,7 @@ class OperationDescription:
     partition: int
     to_node_id: int
     moves: int
-    """Number of replicas to be moved when the operation began; `moves_left` of them are left."""
+    """The total number of replicas to move, of which `moves_left` remain."""
     moves_left: int
     reason: str
     """What the operation is waiting for, or why it ended, if `state` alone does not explain that."""

@@ -64,7 +64,7 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority in `roots` need not have signed itself
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority in `roots` need not be self-signed
         context.set_alpn_protocols(["h2"])
         try:
             context.load_cert_chain(files.certificate, files.key)

@@ -3,10 +3,11 @@
     command.py  has one subcommand per benchmark; suite.py has ``all``, for docs/speed.md
     common.py   has the options, the sequence of a run and the output that all subcommands share
     cluster.py  provides the cluster under test: a temporary one in a new directory, or a running one
-    workers.py  runs loads in separate processes that start together; loads.py has producers and consumers
-    produce.py consume.py end_to_end.py latency.py calls.py queue.py failover.py idle.py restart.py soak.py
+    workers.py  runs loads in separate processes that start together; load_generators.py has producers and consumers
+    produce.py consume.py end_to_end.py latency.py single_requests.py queue.py failover.py idle_partitions.py
+    restart.py soak.py typical_app.py
                 are the benchmarks
-    floor.py    measures the baseline: gRPC echo and fdatasync
+    baseline.py measures the baseline: gRPC echo and fdatasync
     resource_usage.py
                 reads the nodes' CPU time, memory and disk writes from /proc
     result.py markdown.py

@@ -31,7 +31,8 @@ DOWN_SECONDS = 2.0
 """A killed node stays down this long, so that the pause at its restart is not mistaken for the pause when it was
 killed."""
 QUIET_SECONDS = 1.0
-"""The minimum wait before the next kill. Up to as much again is added, so that kills do not align with heartbeats."""
+"""The minimum wait before the next kill. A random delay of up to 1 s is added, so that kills do not align with
+heartbeats."""
 
 
 class Victim(Enum):

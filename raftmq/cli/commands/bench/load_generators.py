@@ -23,7 +23,7 @@ STAMP = struct.Struct("!q")
 """Each record starts with the time when it was enqueued, in nanoseconds of CLOCK_MONOTONIC."""
 SIZE_MIN = STAMP.size
 VARIANTS = 16
-"""The number of different payloads that are sent in turn, so that nothing on the way benefits from repetition."""
+"""The number of different payloads that are sent in turn, so that no layer benefits from repeated data."""
 IN_FLIGHT_MAX = 64
 """The limit on batches in flight across all partitions of one producer. With many partitions, they take turns."""
 BUFFER_BYTES = 256 * 1024 * 1024

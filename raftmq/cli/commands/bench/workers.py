@@ -2,7 +2,7 @@
 
 main process            worker
 Worker(load)  ───────>  connects, prepares
-ready()       <───────  signals.started() says so, and waits
+ready()       <───────  signals.started() reports that it is ready, and waits
 begin()       ───────>  ... runs ...
 end(payload)  ───────>  signals.ending is set            (only loads without an end of their own)
 outcome()     <───────  what ``load.run`` returned
@@ -107,7 +107,7 @@ class Worker(Generic[OutcomeT]):
         try:
             self._connection.send((_Signal.END, payload))
         except OSError:
-            return  # `outcome` says how it ended
+            return  # `outcome` reports the result
 
     async def outcome(self) -> OutcomeT:
         """Wait for the load's result. Raises CommandError if the load raised an exception or the process died."""

@@ -28,7 +28,7 @@ from raftmq.config.certificates import closed
 from raftmq.testing.history.launcher import HOST, entry, free_ports, with_nodes
 
 ROWS_MIN = 4
-"""The minimum number of rows. Fewer cannot be divided at one half and at three quarters."""
+"""The minimum number of rows. A smaller dataset cannot be split at one half and at three quarters."""
 
 
 class Scenario(Enum):
@@ -112,7 +112,7 @@ async def _data(
 ) -> tuple[Dataset, int]:
     """Load the dataset, and return it with its row count.
 
-    It is read once so that errors show before the demo starts.
+    The file is read once in advance, so that errors are reported before the demo starts.
     """
     try:
         if given is not None:

@@ -49,7 +49,7 @@ class Record(NamedTuple):
 
 
 _Keyed = tuple[Mapping[str, object], object]
-"""A row, and the value that orders it."""
+"""A row and its key."""
 
 
 @frozen

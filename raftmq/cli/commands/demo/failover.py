@@ -31,7 +31,7 @@ PARTITIONS = 3
 REPLICAS = 3
 MIN_IN_SYNC = 2
 BUFFER_BYTES = 4 * 1024 * 1024
-"""The producer's buffer: enough to keep all partitions busy, small enough that latencies mean something."""
+"""The producer's buffer size, which keeps all partitions busy without inflating the latencies."""
 YIELD_EVERY = 64
 """Creating records never blocks, so the demo yields to the event loop after this many."""
 SETTLE_SECONDS = 120.0

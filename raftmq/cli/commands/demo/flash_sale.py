@@ -1,7 +1,7 @@
 """``raftmq demo flash-sale`` sends ten times the load that workers can process to a topic with a backlog limit.
 
-buyers, 10 x the rate ──> topic, at most so deep ──> workers, at their own rate
-          <── QUEUE_FULL, come again ──┘
+buyers, 10 x the rate ──> topic, limited backlog ──> workers, at their own rate
+          <── QUEUE_FULL, retry soon ──┘
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONCURRENCY = 16
 """The number of messages that the workers process concurrently."""
 PRODUCE_TIMEOUT_MS = 60_000
 GROWTH_MAX_MIB = 64
-"""The most that a node's memory may grow, whatever the load."""
+"""The maximum growth of a node's memory, regardless of the load."""
 
 
 @dataclass(slots=True)
