@@ -58,7 +58,7 @@ class KeyOrder(Protocol):
 
 
 def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
-    """Decorate a method such as `ack` or `retry` so that the message records that the application has called it.
+    """Decorate a method such as `ack` or `retry` so that a call is remembered even if it is never awaited.
 
     If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
     park would be acknowledged.
@@ -79,7 +79,7 @@ def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
 class QueueMessage:
     """A message that is leased to this worker. Settle it once, with one of its methods or with ``async with``:
 
-        async with message:       # acknowledged at the end of the block; retried where the block raises
+        async with message:       # acknowledged at the end of the block; retried if the block raises
             await handle(message.value)
 
     Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
@@ -293,7 +293,9 @@ class QueueMessage:
         return result
 
     def _closed(self) -> None:
-        """Finish a message that was acknowledged or parked, and let the next one with its key proceed."""
+        """Mark an acknowledged or dead-lettered message as settled, and make the next message with its key
+        available.
+        """
         run, self._key_run = self._key_run, None
         self.settled()
         if run is not None:
@@ -356,7 +358,7 @@ class QueueMessage:
 
     @property
     def _has_pending_settlement(self) -> bool:
-        """Whether the application has requested a settlement that has not run yet or was rejected."""
+        """Whether the application called a method such as `ack` or `retry` that has not run yet, or that failed."""
         return self._requested is not None or self._settle_error is not None
 
     async def _find_settle_error(self) -> RaftmqError | None:
@@ -367,7 +369,7 @@ class QueueMessage:
         if self._requested is not None:
             await asyncio.sleep(0)  # the application may have wrapped it in a task, which starts now
         if self._requested is not None and not self.is_settled:
-            with contextlib.suppress(RaftmqError):  # `_settle_error` has it
+            with contextlib.suppress(RaftmqError):  # the error is kept in `_settle_error`
                 await self._requested(self)
         return None if self.is_settled else self._settle_error
 
@@ -385,7 +387,7 @@ class QueueMessage:
         if self.is_settled:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()
-        with contextlib.suppress(RaftmqError):  # `error` is more important
+        with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
             if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
                 text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
                 return await self.retry(error=f"{type(error).__name__}: {text}")
@@ -427,7 +429,7 @@ async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
 
 
 def _is_over(error: BaseException) -> bool:
-    """Return whether this worker may have lost its messages after a settlement failed with `error`."""
+    """Return whether a failed settlement may have ended the lease: it expired, or the request may have been applied."""
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 

@@ -46,8 +46,8 @@ class Membership:
         str,
         typer.Option(
             metavar="NAME",
-            help="Static member name in the group. The next consumer that joins with this name gets the same "
-            "partitions, which are reserved for 30 s.",
+            help="Instance id for static group membership. A consumer that rejoins with the same id within 30 s "
+            "gets the same partitions.",
         ),
     ] = ""
     assignor: Annotated[
@@ -161,7 +161,7 @@ async def consume(
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
-    """Return the consumer, and print a notice if it has not been assigned any partitions after 5 s."""
+    """Schedule a notice for the case that the consumer has no partitions after 5 s, and return the consumer."""
 
     def notify() -> None:
         if not consumer.assignment:
@@ -215,7 +215,7 @@ class _Printer:
 
     async def run(self, consumer: Consumer | GroupConsumer) -> None:
         if isinstance(consumer, GroupConsumer) and self.maximum is not None:
-            # A member of a group commits whole batches, even if only their first records are printed.
+            # A group member commits whole batches, even if only their first records are printed.
             await self._print((record,) async for record in consumer)
         else:
             await self._print(batch.records async for batch in consumer.batches())

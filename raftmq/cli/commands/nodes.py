@@ -76,12 +76,12 @@ async def _up(config: Path, detach: bool) -> None:
         if not detach:
             if problem is not None:
                 output.complain(problem.message)
-            with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM: the way this command is meant to end
+            with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM is the normal way to end this command
                 await _watch(cluster)
     except BaseException:
         await _stop(cluster, started)
         raise
-    if detach:  # the nodes go on running, even if their state cannot be shown
+    if detach:  # the nodes keep running, even if their state cannot be shown
         await _announce(cluster, problem)
     else:
         await _stop(cluster, started)
@@ -136,7 +136,7 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
 
 
 async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None:
-    """Show the state of the cluster once partitions have had time for an election. Exit code 1 if it is UNAVAILABLE."""
+    """Print the cluster's status after a short wait for leader elections. Exits with code 1 if it is unavailable."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:

@@ -69,8 +69,8 @@ class ProduceStream:
     ) -> broker_pb2.ProduceResponse:
         """Send `request`, and return its response. Requests for one partition are sent in call order.
 
-        The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, which is
-        "bare" (`grpc_status.is_bare`) if it does not come from the node.
+        The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, for
+        which `grpc_status.is_bare` is true if it comes from the transport.
         """
         if self._session is None or self._session.is_over:
             self._session = _Session(self._open_call, self._translate)
@@ -85,7 +85,10 @@ class ProduceStream:
         return response
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
-        """Send `request` like ``produce``, but pass its result to `done`. Return None if no stream is open."""
+        """Send `request` on the open stream without waiting, and pass its response or error to the callback `done`.
+
+        Return a function that abandons the request, or None if no stream is open and nothing was sent.
+        """
         session = self._session
         return None if session is None or session.is_over else session.submit(request, timeout_ms, 0, done)
 

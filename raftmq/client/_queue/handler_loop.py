@@ -28,7 +28,7 @@ Handle = Callable[[QueueMessage], object]
 """An ``async def``, or a plain function, which runs on a thread."""
 AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
 OnAcknowledged = Callable[[Sequence[QueueMessage], Results], None]
-"""Receives messages whose acknowledgement has ended, and the errors of those for which it failed."""
+"""Receives the messages whose acknowledgement has finished, and the errors of those that failed."""
 
 
 class MessageSource(Protocol):
@@ -54,7 +54,7 @@ class MessageSource(Protocol):
         """Return a message that the application has not seen to the front of the prefetch buffer."""
 
     def waits(self, free: int) -> None:
-        """Add `free`, which may be negative, to the number of tasks that wait for a message."""
+        """Adjust the count of handler tasks that are waiting for a message by `free`, which may be negative."""
 
     def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
         """Stop counting processed messages against the prefetch limit."""
@@ -128,7 +128,7 @@ class MessageHandler:
             self._pool.shutdown(wait=False)
 
     async def _wait(self, free: int) -> None:
-        """Wait until the source or the number of free tasks changes."""
+        """Wait until the worker's state changes, for example because a message arrived or a handler finished."""
         self._source.waits(free)
         try:
             self._source.changed.clear()

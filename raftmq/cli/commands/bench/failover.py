@@ -31,7 +31,8 @@ DOWN_SECONDS = 2.0
 """A killed node stays down this long, so that the pause at its restart is not mistaken for the pause when it was
 killed."""
 QUIET_SECONDS = 1.0
-"""The minimum wait before the next kill. Up to as much again is added, so that kills do not align with heartbeats."""
+"""The minimum wait before the next kill. A random delay of up to 1 s is added, so that kills do not align with
+heartbeats."""
 
 
 class Victim(Enum):
@@ -100,7 +101,7 @@ async def measure(
 
 
 def pauses(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
-    """Return the longest produce outages from each kill to the restart, and from each restart to full recovery."""
+    """Return percentiles of the longest gap in produce acknowledgements after each kill, and after each restart."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
     return statistics.percentiles(at_kill), statistics.percentiles(at_return)

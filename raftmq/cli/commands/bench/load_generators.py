@@ -1,4 +1,4 @@
-"""Defines the producer and consumer loads, which run in separate processes."""
+"""Defines the benchmark's producer and consumer workloads ("loads"), which run in separate processes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STAMP = struct.Struct("!q")
 """Each record starts with the time when it was enqueued, in nanoseconds of CLOCK_MONOTONIC."""
 SIZE_MIN = STAMP.size
 VARIANTS = 16
-"""The number of different payloads that are sent in turn, so that nothing on the way benefits from repetition."""
+"""The number of different payloads that are sent in turn, so that no layer benefits from repeated data."""
 IN_FLIGHT_MAX = 64
 """The limit on batches in flight across all partitions of one producer. With many partitions, they take turns."""
 BUFFER_BYTES = 256 * 1024 * 1024
@@ -103,7 +103,7 @@ class Setting:
 
 @frozen
 class ProduceLoad:
-    """A load in which one producer writes to some partitions of a topic."""
+    """A benchmark workload in which one producer writes to some partitions of a topic."""
 
     addresses: str
     topic: str
@@ -246,7 +246,7 @@ class ConsumeResults:
 
 @frozen
 class ConsumeLoad:
-    """A load that reads from the given offsets. The client itself raises an error for a missing or duplicate record."""
+    """A benchmark workload that consumes from the given offsets. The client fails on a missing or duplicate record."""
 
     addresses: str
     topic: str

@@ -31,7 +31,7 @@ PARTITIONS = 3
 REPLICAS = 3
 MIN_IN_SYNC = 2
 BUFFER_BYTES = 4 * 1024 * 1024
-"""The producer's buffer: enough to keep all partitions busy, small enough that latencies mean something."""
+"""The producer's buffer size, which keeps all partitions busy without inflating the latencies."""
 YIELD_EVERY = 64
 """Creating records never blocks, so the demo yields to the event loop after this many."""
 SETTLE_SECONDS = 120.0
@@ -230,7 +230,7 @@ async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
 
 
 def _row(value: bytes | None) -> int:
-    """Return the row number in a record, or -1 for a foreign record, which the checks will report."""
+    """Return the dataset row number that a record's value contains, or -1 if the demo did not write the record."""
     try:
         return int(json.loads(value or b"")[ROW])
     except (ValueError, KeyError, TypeError):

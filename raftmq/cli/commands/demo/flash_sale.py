@@ -1,7 +1,7 @@
 """``raftmq demo flash-sale`` sends ten times the load that workers can process to a topic with a backlog limit.
 
-buyers, 10 x the rate ──> topic, at most so deep ──> workers, at their own rate
-          <── QUEUE_FULL, come again ──┘
+buyers, 10 x the rate ──> topic, limited backlog ──> workers, at their own rate
+          <── QUEUE_FULL, retry soon ──┘
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONCURRENCY = 16
 """The number of messages that the workers process concurrently."""
 PRODUCE_TIMEOUT_MS = 60_000
 GROWTH_MAX_MIB = 64
-"""The most that a node's memory may grow, whatever the load."""
+"""The maximum growth of a node's memory, regardless of the load."""
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class FlashSale:
         await asyncio.gather(*(node.close() for node in nodes))
 
     async def _offer(self, node: NodeChannel, partition: int) -> None:
-        """Send one basket of records without retries, and record the outcome."""
+        """Send one batch of the sale's records without retries, and record whether it was accepted."""
         sale = self._sale
         numbers = range(sale.offered, sale.offered + BASKET)
         sale.offered += BASKET
