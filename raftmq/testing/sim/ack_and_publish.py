@@ -1,4 +1,4 @@
-"""Simulated workers that acknowledge messages and publish their results in one log entry (AckAndPublish).
+"""Simulated workers that acknowledge messages and publish their output records (results) atomically, in one log entry.
 
 Besides normal use, a worker repeats calls after a success or a lost response, retries with different records, and
 acknowledges a batch of messages while it concurrently acknowledges one of them alone. Results are published to the
@@ -33,7 +33,7 @@ RESULT = b"result "
 
 @frozen
 class ResultPlan:
-    """How often a group's workers publish results with their acknowledgements."""
+    """How often a queue group's workers publish an output record (a result) together with an acknowledgement."""
 
     share: float = 0.0
     """The share of acknowledgements that publish a result, among those of messages that are not results."""
@@ -42,13 +42,14 @@ class ResultPlan:
 
 
 def draw_results(rng: Random) -> ResultPlan:
-    """Draw a plan. Two groups in five publish results, and half of those do so with every acknowledgement."""
+    """Choose at random how often a queue group's workers publish output records with their acknowledgements. Two groups
+    in five do, and half of those do so every time."""
     return ResultPlan(rng.choice((0.0, 0.0, 0.0, 0.5, 1.0)), rng.choice((0, 0, 2)))
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """A request that is kept so that it can be retried."""
+    """An acknowledge-and-publish request, which is kept so that it can be retried."""
 
     messages: Sequence[QueueMessage]
     records: list[NewRecord]
@@ -60,7 +61,7 @@ class _Attempt:
 
 
 class ResultPublisher:
-    """Publishes the results of one worker. ``now`` returns the global virtual time in microseconds."""
+    """Makes one worker's acknowledge-and-publish calls. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: ResultPlan, history: Queue, now: Callable[[], int]) -> None:
         self._task = task
@@ -72,7 +73,7 @@ class ResultPublisher:
         """The latest single-message attempt for each token."""
 
     def wants(self, message: QueueMessage) -> bool:
-        """Decide whether the acknowledgement of this message publishes a result."""
+        """Decide at random whether to publish an output record when this message is acknowledged."""
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
     def key(self, message: QueueMessage) -> bytes:
@@ -152,7 +153,7 @@ class ResultPublisher:
             return self._refused(attempt, settlements, error)
         attempt.in_doubt = doubtful and answer.receipt is None
         if answer.receipt is None:
-            return self._done_before(attempt, settlements, answer.already_processed)
+            return self._handle_duplicate(attempt, settlements, answer.already_processed)
         self._published(attempt, answer.receipt)
         self._end(settlements, Outcome.OK)
         return True
@@ -186,7 +187,7 @@ class ResultPublisher:
         self._end(settlements, Outcome.FAIL if surely_not else Outcome.INFO)
         return not surely_not
 
-    def _done_before(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
+    def _handle_duplicate(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
         """Handle a call that published nothing, because other messages had used some of its deduplication keys."""
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
@@ -199,7 +200,7 @@ class ResultPublisher:
 
 
 def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
-    """Return the history entry for a settlement that a worker is about to request."""
+    """Return the history entry for a worker's request to acknowledge, release, retry, park or extend a message."""
     partition, lease = Partition(message.topic, message.partition), unpack_token(message.token).lease
     return Settlement(kind, named(partition), message.offset, lease, now, results=results)
 

@@ -111,12 +111,12 @@ class Checker:
 
     def _look(self, process: NodeProcess, replica: Replica) -> None:
         if process.node.store.has_failed:
-            return  # the process ends, and what it had not written is lost with it
+            return  # the process ends, and its unwritten changes are lost
         if replica.halted is not None:
             self.require_running(process, replica)
             return
         if replica.is_out_of_service:
-            return  # the replica is between two generations
+            return  # the replica's log is being replaced
         key = process.number, replica.id
         before = self._sights.get(key)
         shown = _shown(process, replica)
@@ -162,7 +162,7 @@ class Checker:
         raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
-        """Observe the whole log: the entries on disk when the replica was opened, and those appended since."""
+        """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
         stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
         start, last = replica.row.raft_start, replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
@@ -193,7 +193,7 @@ class Checker:
             return replica.entry(index) or sight.process.node.store.peek(replica.generation, index)
         except IndexError:
             where = f"group {replica.id} on {replica.me}"
-            raise AssertionError(f"{where}: entry {index} was appended, and no round was made for it") from None
+            raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 
     def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
         """Find the entries that were removed or appended since `before`, by comparing the log's running checksums."""

@@ -42,7 +42,7 @@ class CompactionPlan:
     look_ms: int
     """The interval at which leaders check for records to compact."""
     in_transactions: bool = False
-    """Records are written in transactions, of which some are aborted."""
+    """Whether records are written in transactions, some of which are aborted."""
 
     def tune(self, node_core: NodeCore) -> None:
         """Configure a starting node to compact as early as possible, even while other replicas are down."""
@@ -99,7 +99,7 @@ class CompactionWorkload:
     # -- writing -----------------------------------------------------------------------------------------------------
 
     async def write(self, task: Task) -> None:
-        """Write updates and tombstones until the run is over."""
+        """Write updates and tombstones to the compacted topic until the run is over."""
         while not task.stopping():
             with suppress(RaftmqError, _GivenUp):
                 await (self._transact(task) if self._plan.in_transactions else self._send(task))
@@ -167,7 +167,8 @@ class CompactionWorkload:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def end(self, limit: int) -> None:
-        """Wait until no replica has a compaction due or in progress, then read the topic from each node and as a table.
+        """Wait until compaction has finished on all replicas, then check that all nodes return the same records, and
+        record the latest value per key.
 
         Raises RecoveryTimeout if either step takes more than `limit` microseconds.
         """

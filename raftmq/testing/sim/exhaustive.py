@@ -71,8 +71,8 @@ def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[
 
 
 def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Run a short workload once for each (or each `every`-th) event loop turn of `node`, and crash and restart the node
-    at that turn.
+    """Test every crash point of a short workload: run it repeatedly, and crash and restart `node` one event loop
+    iteration later each time (or `every` iterations later).
 
     With `power`, the crash also loses unsynced data.
     """
@@ -81,11 +81,12 @@ def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Itera
 
 
 def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Crash `node` at each turn (or each `every`-th) that it takes while node 3 catches up from a snapshot.
+    """Test every crash point of a snapshot installation: while node 3 catches up, crash `node` one event loop iteration
+    later in each run (or `every` iterations later).
 
-    Node 3 is offline until the others have trimmed the entries that it lacks. The crash points lie between its return
+    Node 3 is offline until the others have deleted the entries that it lacks. The crash points lie between its return
     and the moment at which its log starts where theirs do. One of the other nodes sends the snapshot, and both keep
-    trimming.
+    deleting old entries.
     """
     down = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
     plan = replace(
@@ -112,8 +113,8 @@ def _is_returning(simulation: Simulation) -> bool:
 
 
 def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Move a replica of partition 0 to the spare node, in one run for each (or each `every`-th) event loop turn that
-    `node` takes during the move.
+    """Test every point of a replica move: move a replica of partition 0 repeatedly, and inject an event one event loop
+    iteration of `node` later each time (or `every` iterations later).
 
     Each run calls `happens` at its turn.
     """
@@ -181,9 +182,10 @@ def _points(
     counts: Callable[[Simulation], bool] = lambda simulation: True,
     begin: Callable[[Simulation], None] = lambda simulation: None,
 ) -> Iterator[tuple[str, Result]]:
-    """Yield one run per event loop turn of a node (or per `every` turns), with the event injected at that turn.
+    """Run `plan` repeatedly, calling `happens` one event loop iteration of `node` later each time (or `every`
+    iterations later). Yields a description and the result of each run.
 
-    Only turns in the safety phase for which `counts` is true are used.
+    Only iterations in the fault injection phase for which `counts` is true are used.
 
     ``begin`` is called at the start of that phase.
     """

@@ -182,7 +182,7 @@ class Faults:
         self._agenda.after(self._rng.randint(50_000, 500_000), self._cluster.start_again, node)
 
     def _lost_tail(self, step: Step) -> bool:
-        """Cut the power of a disk that then loses some of its last synced batches."""
+        """Cut a node's power, and make its disk lose the last few write batches although they were synced."""
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
@@ -220,7 +220,7 @@ class Faults:
         process.driver.trap = dies
         return True
 
-    def _anybody_suspect(self) -> bool:
+    def _any_replica_suspect(self) -> bool:
         return any(
             node.is_put_back or node.is_missed or any(row.suspect for row in node.durable.rows.values())
             for node in self._nodes
@@ -231,7 +231,9 @@ class Faults:
 
         This requires at least three replicas, because with two the majority needs both.
         """
-        return node.process is not None and not self._anybody_suspect() and self._cluster.plan.replication_factor >= 3
+        return (
+            node.process is not None and not self._any_replica_suspect() and self._cluster.plan.replication_factor >= 3
+        )
 
     def _torn_write(self, step: Step) -> bool:
         """Cut the power during a write.
@@ -264,7 +266,7 @@ class Faults:
         At the next start, the replica starts empty next to the damaged log.
         """
         node = self._some_node(step.picks[0])
-        if node.process is None or self._anybody_suspect() or not node.rot(step.picks[1], step.picks[2]):
+        if node.process is None or self._any_replica_suspect() or not node.rot(step.picks[1], step.picks[2]):
             return False
         self._later(step.length, self._cluster.start_again, node)
         return True
@@ -285,7 +287,11 @@ class Faults:
 
     def _put_back(self, node: SimNode, copy: Disk, step: Step) -> None:
         others = [other for other in self._nodes if other is not node]
-        if node.process is None or self._anybody_suspect() or not all(_knows_better(o, node, copy) for o in others):
+        if (
+            node.process is None
+            or self._any_replica_suspect()
+            or not all(_can_detect_rollback(o, node, copy) for o in others)
+        ):
             return  # the rollback would be undetectable
         node.put_back(copy)
         self._cluster.checker.states["disks put back"] += 1
@@ -382,7 +388,7 @@ class Faults:
         return True
 
     def _overloaded(self, step: Step) -> bool:
-        """Overload all machines at once for a long period, so that every turn of a process is delayed."""
+        """Simulate a long CPU overload on all machines, which delays every event loop iteration."""
         Overload(self._cluster, step.picks[0]).begin(step.length)
         return True
 
@@ -515,8 +521,8 @@ class Faults:
         return True
 
     def _orphaned_install(self, step: Step) -> bool:
-        """Remove the leader soon after the next snapshot is requested, by a transfer, a crash or a network
-        partition."""
+        """Depose the leader soon after a replica next requests a snapshot, by a leadership transfer, a crash or a
+        network partition."""
         assemblies = self._cluster.assemblies
 
         def ordered(order: SnapshotFetch) -> None:
@@ -529,9 +535,8 @@ class Faults:
         return bool(assemblies)
 
     def _orphaned_end(self, step: Step) -> bool:
-        """Remove the coordinator soon after it next decides a transaction, so that its successor has to notify the
-        partitions.
-        """
+        """Depose the transaction coordinator soon after its next commit or abort decision, so that its successor must
+        notify the partitions."""
         assemblies = self._cluster.assemblies
 
         def decided(group: GroupId) -> None:
@@ -595,7 +600,7 @@ class Faults:
         return True
 
 
-def _knows_better(other: SimNode, node: SimNode, copy: Disk) -> bool:
+def _can_detect_rollback(other: SimNode, node: SimNode, copy: Disk) -> bool:
     """Return whether node `other` could detect that `node` was rolled back to the old disk image `copy`.
 
     It can if it has stored an epoch of that disk which is missing from the copy.

@@ -66,7 +66,7 @@ class GroupPlan:
     is_timely: bool
     """Whether all monotonic clocks are accurate in this run."""
     is_primed: bool
-    """The internal topic exists when the faults begin."""
+    """Whether the internal topic exists when the faults begin."""
     lives: tuple[Life, ...]
 
     def tune(self, node_core: NodeCore) -> None:
@@ -140,7 +140,8 @@ def _make_room(rng: Random, plan: Plan) -> None:
 
 
 def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
-    """Draw consecutive member lifetimes. Some share a static instance id, for which they may compete."""
+    """Generate random start times, lifetimes and faults for group members. Some share a static instance id, and may
+    therefore fence each other."""
     lives: list[Life] = []
     for number in range(rng.choice((2, 2, 3))):
         at = rng.randrange(safety // 4)

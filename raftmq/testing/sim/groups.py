@@ -261,10 +261,10 @@ class Member:
     # -- life --------------------------------------------------------------------------------------------------------
 
     async def _live(self) -> None:
-        await self._belong()
+        await self._stay_in_group()
         self._history.went(self.name, self.life.instance)
 
-    async def _belong(self) -> None:
+    async def _stay_in_group(self) -> None:
         """Stay in the group until the member has to leave or is fenced."""
         await until_done(self._client.__aenter__)
         while not self.is_leaving:
@@ -377,7 +377,7 @@ class Memberships:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """Join and leave once so that the group has a coordinator, unless the plan leaves that to the fault phase."""
+        """Join and leave once if the plan asks for it, so that the group has a coordinator before faults begin."""
         if not self.plan.is_primed:
             return
         first = Member(self, Life(0, 0, "leave"), "g-first")

@@ -32,7 +32,7 @@ from raftmq.core.partition.queues.settings import QueueSettings
 class _HeldLease:
     lease: int
     deadline: int
-    """The end of the lease, in log ticks."""
+    """The end of the lease, by the clock in the log entries."""
     is_single: bool
     """Whether the lease was granted for this message alone, in which case the message never leaves it."""
     is_own: bool = False
@@ -51,7 +51,8 @@ class HeldLeases:
         self._acked: set[int] = set()
 
     def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
-        """Apply a queue operation to the lease model at log time `tick`, and check the broker's result against it."""
+        """Apply a queue operation, such as a lease grant or an acknowledgement, to the model at log time `tick`, and
+        check that the broker's `answer` agrees."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
                 self._granted(granted, tick, grant.lease_ms or settings.lease_ms)

@@ -55,7 +55,7 @@ class Members:
     def heal(self) -> None:
         """Start the recovery after the faults: undrain the drained nodes and repair the lost disk."""
         self._healing = True
-        self._look_after()
+        self._retry_operations()
 
     def unwell(self) -> str:
         """Return what has not recovered yet, or an empty string if everything has."""
@@ -102,7 +102,7 @@ class Members:
             return False
         self._newcomer = self._cluster.add()
         self._newcomer.boot()
-        self._look_after()
+        self._retry_operations()
         return True
 
     def _leave(self, step: Step) -> bool:
@@ -114,7 +114,7 @@ class Members:
         if image.nodes.keys() != self._cluster.nodes.keys() or len(image.nodes) <= 3:
             return False
         self._going = node
-        self._look_after()
+        self._retry_operations()
         return True
 
     def _pick(self, step: Step) -> SimNode:
@@ -123,7 +123,7 @@ class Members:
 
     def _drain(self, step: Step) -> bool:
         node = NodeId(self._pick(step).number)
-        self._cluster.agenda.after(step.length, self._look_after)
+        self._cluster.agenda.after(step.length, self._retry_operations)
         return self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
     def _balance(self, _step: Step) -> bool:
@@ -146,16 +146,16 @@ class Members:
             return False
         node.kill(silently=bool(step.picks[1] & 1))
         node.store = MemoryStore(node=NodeId(node.number), store_id=StoreId(self._rng.getrandbits(62) + 1))
-        node.store.kill()  # as every disk is before its node boots
+        node.store.kill()  # like every disk before its node boots
         node.disks += 1
         self._lost = node
         self._cluster.agenda.after(step.length, self._cluster.start_again, node)
-        self._look_after()
+        self._retry_operations()
         return True
 
     # -- looking after it --------------------------------------------------------------------------------------------
 
-    def _look_after(self) -> None:
+    def _retry_operations(self) -> None:
         """Retry until new nodes have joined, leaving ones are removed, lost disks are repaired and drained nodes are
         back.
         """
@@ -170,7 +170,7 @@ class Members:
                 address = ("127.0.0.1", PEER_PORT + newcomer)
                 self._operate(lambda operations: operations.add_node(newcomer, *address, TIMEOUT_MS))
             elif going is not None:
-                self._see_off(going, image)
+                self._advance_retirement(going, image)
             elif self._lost is not None and not self._is_whole(image):
                 number = NodeId(self._lost.number)
                 self._operate(lambda operations: operations.repair_node(number, TIMEOUT_MS))
@@ -184,9 +184,9 @@ class Members:
             if waiting and not self._is_whole(image):
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
         if again:
-            self._cluster.agenda.after(AGAIN_MICROS, self._look_after)
+            self._cluster.agenda.after(AGAIN_MICROS, self._retry_operations)
 
-    def _see_off(self, node: NodeId, image: MetadataImage) -> None:
+    def _advance_retirement(self, node: NodeId, image: MetadataImage) -> None:
         """Take the next step in retiring a node: drain it, remove it from the cluster, then switch its machine off."""
         known = image.nodes.get(node)
         assert self._going is not None

@@ -25,7 +25,7 @@ from raftmq.v1 import types_pb2
 
 
 class Partition(NamedTuple):
-    """A partition of a topic that is never deleted, so the topic's name identifies it."""
+    """A topic name and a partition number. It is used only for topics that are never deleted, so it is unambiguous."""
 
     topic: str
     number: int
@@ -89,7 +89,7 @@ class TopicChange:
 
 @frozen
 class PublishedResults:
-    """Messages that a worker acknowledged, or tried to acknowledge, together with the results that it published."""
+    """One acknowledge-and-publish attempt: the acknowledged messages, and the output records sent with them."""
 
     queue: str
     partition: Partition
@@ -206,7 +206,7 @@ class Oracle:
             self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
 
     def unsent(self, send: Send, error: BaseException) -> None:
-        """Record that a send failed, as far as its producer knows."""
+        """Record that a send returned an error, as either a certain failure or an unknown outcome."""
         surely = isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
         send.answer, send.returned = Answer.FAILED if surely else Answer.UNKNOWN, self.new_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
@@ -306,7 +306,7 @@ class Oracle:
         if len(history.sends):
             return history
         for send in self.sends.values():
-            # An acknowledgement at the level LEADER promises nothing, and a failure may say that the record is stored.
+            # An acknowledgement with acks=LEADER guarantees nothing, and an error may state that the record is stored.
             is_sure = send.is_promised or send.is_surely_stored
             outcome = Sure.OK if is_sure else Sure.FAIL if send.answer is Answer.FAILED else Sure.INFO
             offset = -1 if send.offset is None or not is_sure else send.offset

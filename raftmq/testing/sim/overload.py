@@ -24,7 +24,7 @@ not checked.
 
 
 class Overload:
-    """One period of overload. `pick` selects how busy the machines are."""
+    """Simulates CPU overload on all nodes, and checks that leaders stay stable. `pick` selects its severity."""
 
     def __init__(self, cluster: SimCluster, pick: int) -> None:
         self._cluster = cluster
@@ -45,11 +45,11 @@ class Overload:
         terms, before = self._newest_terms(), self._terms
         replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
         if replaced:
-            raise Violated(f"overload: leaders of groups {replaced} were replaced again and again, and all were there")
+            raise Violated(f"overload: groups {replaced} changed leaders repeatedly although no node was down")
         sends = self._cluster.checker.oracle.sends.values()
         acknowledged = sum(send.answer is Answer.OK for send in sends)
         if part > 1 and acknowledged == self._acknowledged:
-            raise Violated("overload: nothing is acknowledged any more")
+            raise Violated("overload: no record was acknowledged since the previous check")
         self._terms, self._acknowledged = before or terms, acknowledged
 
     def _newest_terms(self) -> dict[GroupId, Term]:

@@ -103,7 +103,7 @@ class Plan:
     min_in_sync: int = 0
     """The minimum number of in-sync replicas of the topics. 0 means a majority."""
     clock_rates: tuple[int, ...] = ()
-    """How fast each node's clock runs, in thousandths; no two quartz crystals are the same."""
+    """The speed of each node's clock, in thousandths of the normal speed."""
     reader_pause_ms: float = 0.0
     """The average time that consumers spend on a record."""
     steps: list[Step] = field(default_factory=list)
@@ -151,7 +151,9 @@ def draw(seed: int) -> Plan:
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
     operators = Random(f"operators {seed}")
     has_operators = operators.random() < (0.3 if is_long else 0.1)
-    grows = operators.random() < 0.4  # a node joins; before it there may be as few as a topic has replicas
+    grows = (
+        operators.random() < 0.4
+    )  # a node joins later, so the cluster may start with only as many nodes as a topic has replicas
     if has_operators:
         nodes = max(nodes, 3 if grows else 4)
     conditions = _weather(rng)
@@ -197,9 +199,9 @@ def draw(seed: int) -> Plan:
     rng = Random(f"queues {seed}")  # a separate random stream
     if rng.random() < queue_workload.SHARE and plan.group is None:
         _work_on_queues(rng, plan)
-        _show_faces(Random(f"faces {seed}"), plan)
+        _add_queue_features(Random(f"faces {seed}"), plan)
         _limit_queues(seed, plan)
-        _leave_alone(Random(f"idle {seed}"), plan)  # a separate random stream
+        _delay_workers(Random(f"idle {seed}"), plan)  # a separate random stream
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
         _overload(Random(f"overloaded {seed}"), plan)
@@ -232,20 +234,21 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
 
 
 def _add_transactions_and_keys(plan: Plan) -> None:
-    """Add transactions and a compacted topic to the plan, or else the workload that combines features on one topic.
+    """Add the transaction and log compaction workloads to the plan if the seed selects them. If it selects neither, it
+    may get the workload that combines features on one topic.
 
     Each uses a separate random number generator.
     """
     rng = Random(f"transactions {plan.seed}")
     plan.transactions = draw_transactions(rng, plan)
     if plan.transactions is not None:
-        plan.steps += _troubled_ends(rng, plan)
+        plan.steps += _coordinator_faults(rng, plan)
     plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
     if plan.transactions is None and plan.compaction is None:
         rng = Random(f"pairs {plan.seed}")
         plan.pairs = draw_pairs(rng, plan)
         if plan.pairs is not None and TRANSACTIONS in plan.pairs.features:
-            plan.steps += _troubled_ends(rng, plan)
+            plan.steps += _coordinator_faults(rng, plan)
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:
@@ -306,7 +309,7 @@ def _share_topic(rng: Random, plan: Plan) -> None:
     plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
 
 
-def _show_faces(rng: Random, plan: Plan) -> None:
+def _add_queue_features(rng: Random, plan: Plan) -> None:
     """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
     plan.queues = queue_workload.draw_faces(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
@@ -323,7 +326,7 @@ def _show_faces(rng: Random, plan: Plan) -> None:
 
 
 def _limit_queues(seed: int, plan: Plan) -> None:
-    """Choose the backlog limits and message expiry of queue groups, each with a separate random number generator."""
+    """Choose the queue groups' backlog, expiry, lease and delay settings, each with a separate random generator."""
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
@@ -337,7 +340,7 @@ def _limit_queues(seed: int, plan: Plan) -> None:
     ]
 
 
-def _leave_alone(rng: Random, plan: Plan) -> None:
+def _delay_workers(rng: Random, plan: Plan) -> None:
     """Start the workers late in a quarter of the runs with queues, so retention may remove undelivered messages."""
     if rng.random() >= 0.25:
         return
@@ -348,7 +351,8 @@ def _leave_alone(rng: Random, plan: Plan) -> None:
 
 
 def _outlive(rng: Random, plan: Plan) -> None:
-    """Use a short retention, take a node down, and remove the leader while the node fetches a snapshot."""
+    """Change the plan so that a node is down for longer than the retention and needs a snapshot, and the leader is
+    deposed during that snapshot transfer."""
     election = plan.election_ms * 1000
     plan.retention = RetentionPlan(
         size_bytes=rng.choice((200, 400)),
@@ -390,7 +394,7 @@ def _absences(rng: Random, plan: Plan) -> list[Step]:
     ]
 
 
-def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
+def _coordinator_faults(rng: Random, plan: Plan) -> list[Step]:
     """Draw faults that fail a transaction coordinator right after a decision, or repeat its commits and aborts."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
     steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]

@@ -79,7 +79,7 @@ class Cluster:
     def wait(self, task: asyncio.Task[T], limit_s: float = 60.0) -> T:
         """Advance time until the task is done, and return its result."""
         if not self._cluster.run(int(limit_s * 1_000_000), task.done):
-            raise TimeoutError(f"not done within {limit_s} s of virtual time")
+            raise TimeoutError(f"the task did not finish within {limit_s} s of virtual time")
         return task.result()
 
     def pass_time(self, seconds: float) -> None:
@@ -88,7 +88,7 @@ class Cluster:
     def until(self, holds: Callable[[], bool], limit_s: float = 60.0) -> None:
         """Advance time until `holds` returns true."""
         if not self._cluster.run(int(limit_s * 1_000_000), holds):
-            raise TimeoutError(f"it did not come to hold within {limit_s} s of virtual time")
+            raise TimeoutError(f"the condition did not become true within {limit_s} s of virtual time")
 
     @property
     def now(self) -> float:

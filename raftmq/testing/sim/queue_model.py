@@ -1,4 +1,4 @@
-"""Replays a partition's log to find which messages its queue groups delivered, settled and dead-lettered.
+"""Replays a partition's log to find which messages its queue groups delivered, finished and dead-lettered.
 
 The committed entries are applied again from the first one, and the responses that workers received must agree with the
 result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a parked
@@ -60,7 +60,7 @@ class LetterOf(NamedTuple):
     """Identifies the message that a dead letter is a copy of."""
 
     queue: str
-    """Topic and group."""
+    """The names of the topic and the queue group."""
     partition: str
     """The partition's name in queue histories."""
     offset: int
@@ -113,7 +113,7 @@ class Group:
     state: QueueGroup
     """The final state of the group."""
     attempts: dict[tuple[int, int], int] = field(default_factory=dict)
-    """The attempt number of each grant, counted from the log, by lease and offset."""
+    """The attempt number of each delivery, counted from the log, by lease and offset."""
     granted_in: dict[int, Term] = field(default_factory=dict)
     """The term in which each lease was granted."""
     accepted: dict[tuple[int, int], set[str]] = field(default_factory=dict)
@@ -143,9 +143,9 @@ class Group:
     due: dict[int, int] = field(default_factory=dict)
     """The wall time at which each delayed message is due, as its leader enqueued it."""
     first_granted: dict[int, int] = field(default_factory=dict)
-    """The wall time of each message's first grant, unless it had been redriven by then."""
+    """The wall time of each message's first delivery, unless it had been redriven by then."""
     closed_at: dict[int, int] = field(default_factory=dict)
-    """The wall time at which each message was last closed."""
+    """The wall time at which each message was last acknowledged or parked."""
     expired_at: dict[int, int] = field(default_factory=dict)
     """The wall time at which each message was last parked as expired."""
     exhausted: dict[tuple[int, Life], int] = field(default_factory=dict)
@@ -245,7 +245,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             _note_record(truth, offset, record)
         said: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
-        # The trim is for age, size or completed messages, and not a forced drop at a depth limit.
+        # The deletion is due to age, size or completed messages, and is not a forced drop at a backlog limit.
         trim = command if isinstance(command, commands.TrimCommand) and not command.makes_room else None
         if trim is not None:
             truth.gone_below = max(truth.gone_below, trim.log_start_offset)
@@ -259,7 +259,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             elif isinstance(op, Sweep) and isinstance(answer, Swept):
                 group = truth.groups[op.group]
                 known = before.get(op.group, (set(),))[0] | set(range(frontiers.get(op.group, 0), op.below))
-                _note_swept(truth, group, entry, op, answer, {offset for offset in known if offset < op.below})
+                _record_bulk_removal(truth, group, entry, op, answer, {offset for offset in known if offset < op.below})
             elif isinstance(op, Grant) and isinstance(answer, Granted) and answer.lease:
                 group = truth.groups[op.group]
                 group.beside[answer.lease] = holders.get(op.group, set()) & group.state.leases.holders.keys() - {
@@ -318,8 +318,11 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
     return command.ops
 
 
-def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]) -> None:
-    """Record a bulk removal of messages by overflow, purge or age. `before` holds those that were still unfinished."""
+def _record_bulk_removal(
+    truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]
+) -> None:
+    """Record which messages a queue group removed in bulk, because of a backlog overflow, a purge or their age.
+    `before` holds the offsets that were unfinished until then."""
     truth.counts[f"messages swept as {op.cause.name}"] += answer.records
     if op.cause is Cause.OVERFLOWED:
         group.dropped |= before - set(group.state.open)
@@ -347,7 +350,7 @@ def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
 
 
 def _reserved(group: QueueGroup) -> set[int]:
-    """Return the offsets whose outcome depends on an open transaction."""
+    """Return the offsets of the messages that an open transaction has acknowledged but not yet committed."""
     return {offset for _, lease in group.leases if lease.producer_id for offset in lease.offsets}
 
 
@@ -521,7 +524,7 @@ def judged(
     plans: Sequence[QueuePlan], histories: Mapping[str, Queue], logs: Mapping[Partition, Sequence[Sequence[LogEntry]]],
     ids: Mapping[str, QueueId], forgets: bool,
 ) -> list[QueueOutcome]:  # fmt: skip
-    """Return the outcome of each group.
+    """Replay the partition logs, and return each queue group's final state together with its workers' history.
 
     ``logs`` has all replicas' logs by partition, and ``ids`` is keyed by group name.
     """

@@ -137,7 +137,8 @@ class QueueWorkers:
                 self._hire(plan)
 
     def unfinished(self) -> str:
-        """Describe the remaining work. It is empty if all open messages are parked or scheduled for later."""
+        """Describe the first queue partition that still has work to do, or return "" if only parked (set aside) and
+        scheduled messages are left."""
         for plan in self._plans:
             image = self._image()
             topic = image.topics[plan.topic]
@@ -172,9 +173,8 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Stop leaders from deleting old records if the run has queues. A deletion that is already scheduled may still
-        run.
-        """
+        """Turn off retention before the final checks if the run has queues. A deletion that is already scheduled may
+        still run."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():
@@ -184,7 +184,7 @@ class QueueWorkers:
     # -- the settlement ----------------------------------------------------------------------------------------------
 
     def complete(self, final: Final) -> None:
-        """Add the outcome of the queues to `final`, for the invariants."""
+        """Add the queue groups' final states and histories to `final`, so that the invariants can check them."""
         if not self._plans:
             return
         plan, checker = self._cluster.plan, self._cluster.checker

@@ -142,16 +142,17 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
     """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
     plans = [replace(plan, results=draw_results(rng)) for plan in plans]
     if rng.random() < 0.35:
-        # Redriven more often than elsewhere, so that some are parked again.
+        # Redrive more often than in other runs, so that some messages are parked again.
         plans = [
-            replace(plan, settings=_with_letters(rng, plan.settings), tending=(*plan.tending, "redrive"))
+            replace(plan, settings=_with_dead_letters(rng, plan.settings), tending=(*plan.tending, "redrive"))
             for plan in plans
         ]
     return plans
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """Give half of the groups settings for expiry, overflow, delivery limits, priorities and a single active worker."""
+    """With probability one half, add random settings to a queue group for expiry, overflow, delivery limits, priorities
+    and a single active worker."""
     if rng.random() < 0.5:
         return plan
     settings = replace(
@@ -172,9 +173,8 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
 
 
 def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
-    """Give half of the groups per-message leases, acknowledgements after a lease has expired, or leases of several
-    messages of one key.
-    """
+    """With probability one half, enable random lease features for a queue group: per-message leases, acknowledgements
+    after the lease has expired, or leasing several messages with one key at once."""
     if rng.random() < 0.5:
         return plan
     key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1
@@ -216,8 +216,8 @@ def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, sche
     return [replace(plan, idle_ms=idle_ms, ahead_ms=2 * length_ms, special=special) for plan in plans]
 
 
-def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """Add a dead-letter topic to the settings, and make parking more frequent."""
+def _with_dead_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
+    """Add a dead-letter topic to the settings, and lower the attempt limit so that more messages reach that topic."""
     return replace(
         settings,
         dead_letter_topic=LETTERS,
@@ -316,9 +316,9 @@ class Worker:
             await self._take(message)
 
     async def _give(self, message: QueueMessage) -> None:
-        """Process a message as the callback of the client's ``run`` loop.
+        """Process a message as the handler that is passed to ``QueueWorker.run``.
 
-        That loop sends the acknowledgement and does not report whether it succeeded.
+        ``run`` sends the acknowledgement and does not report whether it succeeded.
         """
         if await self._take(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
@@ -327,7 +327,7 @@ class Worker:
             message.settled()
 
     async def _take(self, message: QueueMessage) -> bool:
-        """Process a message. Returns True if it is done and ``run`` should acknowledge it."""
+        """Process a message. Returns True if it is finished and ``QueueWorker.run`` should acknowledge it."""
         self._note(message)
         try:
             if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
@@ -335,7 +335,7 @@ class Worker:
                 return True
             await self._handle(message)
         except asyncio.CancelledError:
-            # The worker gives it back without a penalty, unless its lease runs out before.
+            # The worker releases the message without counting a failure, unless its lease expires first.
             self._history.settlements.append(settlement(message, "release", self._now()))
             raise
         return False
@@ -349,7 +349,7 @@ class Worker:
             self._own_left -= 1
             await self._decide(message, (("longer", 1), ("shorter", 3)))
         elif self._task.stopping() and self._publisher.wants(message):
-            await self._with_others(message, TOGETHER_AT_LAST)
+            await self._acknowledge_together(message, TOGETHER_AT_LAST)
         elif self._task.stopping():
             await self._say(message, "ack")
         else:
@@ -384,14 +384,15 @@ class Worker:
             case "forget":
                 message.settled()
             case "ack" if self._task.rng.random() < 0.4 and self._publisher.wants(message):
-                await self._with_others(message, self._task.rng.choice((2, 2, 4)))
+                await self._acknowledge_together(message, self._task.rng.choice((2, 2, 4)))
             case _:
                 await self._say(message, word)
 
-    async def _with_others(self, message: QueueMessage, most: int) -> None:
-        """Acknowledge and publish several messages together if there are any.
+    async def _acknowledge_together(self, message: QueueMessage, most: int) -> None:
+        """Receive more messages, up to `most` in total, and acknowledge them and publish their output in one atomic
+        call.
 
-        Those that cannot join are handled separately.
+        Messages that cannot be included are handled separately.
         """
         assert self._worker is not None
         together: list[QueueMessage] = [message]
@@ -426,7 +427,7 @@ class Worker:
         )  # fmt: skip
 
     async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """Settle a message or extend its lease, as `kind` says, and record the outcome in the history.
+        """Acknowledge, release, retry or park a message, or extend its lease, and record the outcome in the history.
 
         `alone_ms` is the length of a lease extension that applies to this message only.
         """
@@ -470,7 +471,8 @@ class Worker:
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
-    """Run operator actions on a group at random times, and leave the group unpaused."""
+    """Run administrative actions, such as pause, seek or redrive, on a queue group at random times, and resume it at
+    the end."""
     counts, rng = task.oracle.counts, task.rng
     while plan.tending and not task.stopping():
         await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)

@@ -36,7 +36,7 @@ FOREVER = 1 << 40
 
 @frozen
 class RetentionPlan:
-    """How soon records are removed, and how slowly snapshots are sent. Times are in milliseconds."""
+    """The retention limits and the snapshot transfer speed of one simulation. Times are in milliseconds."""
 
     size_bytes: int = 0
     """The size limit of the run's topics. 0 means that they keep everything."""
@@ -96,8 +96,7 @@ class History:
             self.terms.append(found.term)
 
     def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
-        """Return the running checksums and the terms of the entries that `replica` has deleted from the start of its
-        log.
+        """Return the cumulative checksums and the terms of the log entries that precede the start of `replica`'s log.
 
         Raises AssertionError if they differ from the committed ones.
         """
@@ -284,8 +283,7 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
 
 
 def _lowest(machine: PartitionMachine) -> int:
-    """Return the first offset that some group has not completed, ignoring parked messages, or 0 if there is no
-    group."""
+    """Return the lowest offset that any queue group still has to process, or 0 if there is no group."""
     groups = machine.queues.groups.values()
     return min(
         (next((at for at in group.open if at not in group.parked.offsets), group.frontier) for group in groups),

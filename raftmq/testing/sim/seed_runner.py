@@ -181,12 +181,13 @@ def run_batch(seeds: Sequence[int], jobs: int) -> Iterator[tuple[Result, float]]
             gc.unfreeze()
         return
     context = multiprocessing.get_context("spawn")
-    with context.Pool(jobs, _be_worker, maxtasksperchild=SEEDS_A_PROCESS) as pool:
+    with context.Pool(jobs, _init_worker, maxtasksperchild=SEEDS_A_PROCESS) as pool:
         yield from pool.imap_unordered(_timed, seeds)
 
 
-def _be_worker() -> None:
-    """Prepare a worker process.
+def _init_worker() -> None:
+    """Initialize a process of the pool that runs seeds: ignore SIGINT, and freeze the garbage collector's current
+    objects.
 
     Ctrl-C reaches every process of a terminal, and only the parent handles it. The objects that exist now are frozen,
     so that the garbage collector does not scan them after each seed. This function lives in this module so that all
@@ -273,7 +274,7 @@ Fault = Step | WorkerFault | Life | NetworkConditions
 
 
 def faults_of(plan: Plan) -> list[Fault]:
-    """Return all faults of `plan`."""
+    """Return everything in `plan` that can be removed to minimize a failure: faults, members and network errors."""
     lives = () if plan.group is None else plan.group.lives
     return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
 
@@ -281,7 +282,8 @@ def faults_of(plan: Plan) -> list[Fault]:
 def shrink(
     seed: int, progress: Callable[[int, int], None] = lambda faults, runs: None, limit: int = 200
 ) -> tuple[Plan, Result]:
-    """Return the plan of `seed` with the fewest faults that still fail, and its result, in at most `limit` runs.
+    """Minimize a failing seed by removing faults for as long as it still fails, in at most `limit` runs. Returns the
+    smallest plan and its result.
 
     ``progress`` is called with the number of faults left and of runs made. Raises ValueError if the seed does not fail.
     """

@@ -346,7 +346,7 @@ class Simulation:
                 for partition in self.plan.partitions if self.transacting is None else ():
                     final.read[partition] = await workload.read_whole(client, *partition)
 
-        # A write that was to fail may have been one of the last.
+        # An injected write failure may have hit one of the last writes.
         cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
         for node_core in cluster.assemblies:
             node_core.keep_everything()  # the final read is checked as a whole
@@ -357,7 +357,7 @@ class Simulation:
             final.read.update(self.transacting.read(60_000_000))
         if self.compacting is not None:
             self.compacting.end(60_000_000)
-        # Settings may have been on their way to a leader.
+        # A change of settings may still have been in flight to a leader.
         cluster.expect_well(60_000_000, self._unwell, "not well after the final read")
         self._read_logs(final)
         self.workforce.complete(final)

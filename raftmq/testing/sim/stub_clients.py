@@ -37,8 +37,8 @@ async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimC
     """Call random nodes until the run is over: one loop sends records, and another reads end offsets and records."""
     client = _ThinClient(task, plan)
     await asyncio.gather(
-        _again_and_again(task, plan, channels, (client.send,)),
-        _again_and_again(task, plan, channels, (client.ask, client.ask, client.fetch)),
+        _call_repeatedly(task, plan, channels, (client.send,)),
+        _call_repeatedly(task, plan, channels, (client.ask, client.ask, client.fetch)),
     )
 
 
@@ -159,7 +159,7 @@ class _NamedSender:
 _Work = Callable[[SimChannel, Partition], Awaitable[None]]
 
 
-async def _again_and_again(
+async def _call_repeatedly(
     task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], works: Sequence[_Work]
 ) -> None:
     while not task.stopping():
@@ -171,7 +171,7 @@ async def _again_and_again(
         except RaftmqError as error:
             # All topics were created before any restart, so only a node's first process may not know them yet.
             if boot > 1 and isinstance(error, UnknownTopic):
-                raise AssertionError(f"a node that has started {boot} times denies {partition}: {error}") from error
+                raise AssertionError(f"a restarted node (boot {boot}) does not know {partition}: {error}") from error
             task.oracle.counts[f"thin {error.reason}"] += 1
         await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
 
@@ -183,7 +183,7 @@ class _ThinClient:
         self._plan = plan
         self._number = 0
         self._entry: tuple[Partition, int, int] | None = None
-        """Where the last record went."""
+        """The log entry of the last record."""
 
     async def send(self, channel: SimChannel, partition: Partition) -> None:
         """Send one or more records in separate concurrent calls, without a producer id."""
@@ -246,7 +246,7 @@ class _ThinClient:
             if int(error.metadata["log_start_offset"]) > offset:
                 self._oracle.out_of_range(partition, offset, error)
                 return
-            raise AssertionError(f"{partition}: {end} records are acknowledged, offset {offset}: {error}") from error
+            raise AssertionError(f"{partition}: cannot read offset {offset} of {end} acknowledged: {error}") from error
         bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
         self._oracle.bounds(since, partition.topic, [bounds], least)
         for stored in answer.batches:
@@ -308,7 +308,7 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
                 timeout_ms=plan.timeout_ms,
             )
         except (UnknownExchange, Unroutable) as error:
-            raise AssertionError(f"{message_id} for {partition}, by bindings that never went: {error}") from error
+            raise AssertionError(f"{message_id} was not routed to {partition} despite its bindings: {error}") from error
         except RaftmqError as error:
             task.oracle.counts[f"published {error.reason}"] += 1
             worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst

@@ -62,7 +62,8 @@ class TransactionHistory:
         self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
 
     def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
-        """Check that `user`, whose transaction did not time out, was fenced for a reason.
+        """Check that the fencing of `user` is explained by a takeover of its transactional id. Its transaction must not
+        have timed out.
 
         Another process must have tried to take over the id, or an unanswered takeover of its own may have been applied
         late.

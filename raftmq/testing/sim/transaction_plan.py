@@ -56,7 +56,7 @@ class TransactionPlan:
     """The behaviour of the transactional processes. Times are in milliseconds."""
 
     coordinators: int
-    """Partitions of the internal topic of transactions."""
+    """The number of partitions of the internal transactions topic."""
     limit_ms: int
     """The transaction timeout, after which an open transaction is aborted."""
     writes: int
@@ -70,7 +70,7 @@ class TransactionPlan:
     """The timeout of one call."""
     lives: tuple[UserLife, ...]
     is_primed: bool = True
-    """The internal topic exists when the faults begin."""
+    """Whether the internal topic exists when the faults begin."""
     lease_ms: int = 0
     """The lease time of the queue that transactions acknowledge (see ``transactional_workers``). With 0, they only
     write."""

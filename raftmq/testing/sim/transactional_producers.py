@@ -97,13 +97,13 @@ class User:
                 while not self.is_leaving:
                     before = transaction
                     transaction = await self._transact(transaction)
-                    await self._speak_late()
+                    await self._replay_request()
                     await asyncio.sleep(self._rng.expovariate(1.0) * self._plan.pause_ms / 1000)
             except FencedProducer as error:
                 self._history.counts["users fenced"] += 1
                 self._expect_reason(error)
                 if before is not None:
-                    await self._haunt(before)
+                    await self._act_as_zombie(before)
                 before = None
                 if not self.life.fights:
                     return
@@ -126,7 +126,7 @@ class User:
                 continue
             return
 
-    async def _haunt(self, transaction: types_pb2.Transaction) -> None:
+    async def _act_as_zombie(self, transaction: types_pb2.Transaction) -> None:
         """Keep using a transaction after being fenced, as a zombie does."""
         self._past.clear()
         for _ in range(self._rng.choice((0, 1, 2))):
@@ -136,9 +136,9 @@ class User:
                 self._history.counts["writes after a fence"] += 1
             with suppress(CallTimedOut, RaftmqError):
                 await self._end(unit, transaction, commit=True)
-                raise AssertionError(f"T3 fencing: {unit.name} was fenced, and is committed")
+                raise AssertionError(f"T3 fencing: {unit.name} was committed although its producer was fenced")
 
-    async def _speak_late(self) -> None:
+    async def _replay_request(self) -> None:
         """Replay an earlier request, as if it had been delayed."""
         if self._past and self._rng.random() < self._plan.repeats:
             select, request = self._rng.choice(self._past)
@@ -167,7 +167,7 @@ class User:
         return self._next(answer)
 
     def _expect_reason(self, error: FencedProducer) -> None:
-        """Check that a fenced client either timed out or was replaced by another one."""
+        """Check that a FencedProducer error is explained by a timeout or by a takeover of the transactional id."""
         took_ms = (self._cluster.agenda.now - self._opened) / 1000
         if self._claim is not None and took_ms < self._plan.limit_ms / 2 and self._run.is_timely:
             self._history.fenced(self._claim, self.name, error)
@@ -205,7 +205,7 @@ class User:
             raise
         except (CallTimedOut, RaftmqError) as error:
             if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted):
-                raise  # what is open is aborted when the id is taken over
+                raise  # an open transaction is aborted when the id is taken over
             # Some clients ignore the failure, so their unacknowledged records may or may not be stored.
             return await self._end(unit, transaction, commit=isinstance(error, CallTimedOut) and rng.random() < 0.3)
         if self.life.keeps_epoch and not self._enlisted:
@@ -290,7 +290,7 @@ class User:
         except CallTimedOut:
             if not commit or self._rng.random() < 0.5:
                 raise
-            return await self._change_mind(unit, request)
+            return await self._abort_after_commit(unit, request)
         (self._history.committed if commit else self._history.aborted)(unit)
         if self._rng.random() < self._plan.repeats:
             again = await self._repeat(lambda node: node.transactions.EndTransaction, request)
@@ -300,13 +300,15 @@ class User:
             return self._next(answer)
         if not commit and answer.producer_epoch != transaction.producer_epoch:
             # Otherwise the next transaction would get this error, although it did not time out itself.
-            raise FencedProducer("the coordinator had aborted it before")
+            raise FencedProducer("the coordinator had already aborted the transaction")
         if not self._is_sure:
-            raise NotReady("a call without an answer may come late: the epoch has to be another")
+            raise NotReady("an unanswered call may still be applied, so a new producer epoch is required")
         self._enlisted = set()
         return transaction
 
-    async def _change_mind(self, unit: Unit, request: transactions_pb2.EndTransactionRequest) -> types_pb2.Transaction:
+    async def _abort_after_commit(
+        self, unit: Unit, request: transactions_pb2.EndTransactionRequest
+    ) -> types_pb2.Transaction:
         """Try to abort a transaction after an unconfirmed commit, which may already have taken effect."""
         self._history.counts["ends reversed"] += 1
         request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)

@@ -45,7 +45,8 @@ class TransactionWorkload:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """Use the first id once so that it has a coordinator, unless the plan leaves that to the fault phase."""
+        """Create the workload's queue if it has one and, if the plan asks for that, run one transaction so that a
+        coordinator exists before the faults begin."""
         if self.plan.lease_ms:
             process, client = self.cluster.client("u-queue")
             created = self.cluster.spawn(process, create_queue(client, self.plan.lease_ms))

@@ -32,7 +32,7 @@ class ReplicaObservation:
     group: Replica
     before: ReplicaObservation | None
     chains: list[bytes]
-    """Chain hash by log index; [0] is the hash before the first entry."""
+    """The cumulative checksum of the log at each index. Index 0 is the value before the first entry."""
     terms: list[Term]
     kept: LogIndex = LogIndex(0)
     """The index up to which the log is unchanged since the previous turn."""
@@ -79,7 +79,7 @@ class ReplicaObservation:
 
 @dataclass(slots=True)
 class Final:
-    """The final state of the cluster, after it has been healed, has become idle, and has been read in full."""
+    """The cluster's state at the end of a run, after it has recovered from all faults and all data has been read."""
 
     nodes: list[SimNode]
     oracle: Oracle
@@ -88,7 +88,7 @@ class Final:
     logs: dict[Partition, list[list[LogEntry]]] = field(default_factory=dict)
     """Every replica's log, preceded by its removed entries."""
     starts: dict[Partition, int] = field(default_factory=dict)
-    """First offset that could still be read."""
+    """The first offset of each partition that could still be read."""
     queues: list[QueueOutcome] = field(default_factory=list)
     """The outcome of every queue group."""
     lives: History = field(default_factory=History)
@@ -97,7 +97,7 @@ class Final:
     """The contents of the dead-letter topic."""
     depth: DepthPlan | None = None
     refused: int = 0
-    """The number of records that all nodes together rejected because of a depth limit."""
+    """The number of records that all nodes together rejected because of a backlog limit."""
     calls_refused: int = 0
     """The number of calls rejected for that reason, counted on each of at most two hops: from the leader to a
     forwarding node, and from there to the client.
@@ -107,7 +107,7 @@ class Final:
     forgets: bool = False
     """Whether records may also be removed for other reasons."""
     may_lease_end_early: bool = False
-    """Some node's clock ran faster than that of the workers."""
+    """Whether some node's clock ran faster than the workers' clocks."""
 
 
 class Invariant:

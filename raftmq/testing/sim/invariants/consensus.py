@@ -278,7 +278,7 @@ class TermsNeverFall(Invariant):
 
 
 class DurableFirst(Invariant):
-    """R9: no response is sent before the sync that covers it.
+    """R9: a replica sends a vote or an append reply only after the state that it confirms is synced to disk.
 
     A vote is on disk before it is sent, and so is every entry that an append reply claims (Raft, figure 2: "persistent
     state, updated before responding").

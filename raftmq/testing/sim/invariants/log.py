@@ -19,7 +19,8 @@ from raftmq.v1 import types_pb2
 
 
 class ReceiptedEntry(Invariant):
-    """L3: the committed log entry that a producer's receipt names contains the offset in that receipt.
+    """L3: the log index in a produce acknowledgement (receipt) refers to a committed entry that contains the
+    acknowledged offset.
 
     The client history checks that the record is still there at the end.
     """
@@ -121,7 +122,7 @@ class BatchesWhole(Invariant):
 
 
 class LogStart(Invariant):
-    """L13: only a prefix of a log is removed, and no more than is allowed.
+    """L13: only a prefix of a log is deleted, and no more than the retention settings or an operator allow.
 
     The log start offset and the first entry on a disk never decrease. An entry is not removed while it is uncommitted
     or its records are readable. Records are removed by a trim entry, which is checked against the entries before it: a
@@ -229,8 +230,8 @@ def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
 
 
 class Receipts(Invariant):
-    """L15: every node that a receipt names holds the record durably, and these nodes are at least a majority of the
-    replicas.
+    """L15: every node that a produce acknowledgement (receipt) lists has stored the record durably, and these nodes are
+    a majority of the replicas.
 
     This is why a record "survives the loss of all but one of its holders".
 
@@ -276,7 +277,7 @@ class Receipts(Invariant):
 
 
 class WithinDepth(Invariant):
-    """L16: a partition stays within its topic's backlog limit, measured by the state that the leader had applied when
+    """L16: a partition's backlog of unprocessed records stays within the topic's limit, as measured by the leader when
     it accepted each batch.
 
     Records that are rejected or dropped because of the limit are counted by the nodes that did so. (The property

@@ -19,7 +19,7 @@ from raftmq.testing.sim.world.node import NodeProcess
 
 
 class Topics(Invariant):
-    """C2: the names and ids of topics and groups are assigned once.
+    """C2: each topic creation or deletion takes effect at most once, and topic and Raft group ids are never reused.
 
     One of several racing creations wins, and no id is reused, even after a deletion. A creation or deletion that was
     reported as successful happened exactly once, after it was requested. One that was reported as certainly failed did

@@ -36,7 +36,7 @@ from raftmq.testing.sim.retention_plan import stored
 
 
 class ExclusiveToken(Invariant):
-    """Q1: a delivery token is exclusive.
+    """Q1: a delivery token, which identifies one lease of a message, belongs to only one worker.
 
     It is given to one worker. At most one kind of settlement is accepted for it, and none once a worker holds the
     message under a newer token. The response to a settlement agrees with the log. Exceptions: some groups accept an
@@ -135,10 +135,11 @@ def _is_too_old(settings: QueueSettings, truth: QueueLog, offset: int, wall_ms: 
 class Attempts(Invariant):
     """Q4: the attempt and failure counts of a delivery agree with the log.
 
-    The attempt number is the number of grants of the message, less those that were returned unseen. Failures are
-    accepted retries and expired leases. The group stops delivering a message (parks it) when its failures reach the
-    limit or a worker asks for that, and earlier only because of a limit on age, depth or deliveries (see ``Limits``).
-    Exceptions: some groups drop such messages, and some do not count an expired lease as a failure.
+    The attempt number is the number of times that the message was leased, less those in which it was released before
+    the application saw it. Failures are accepted retries and expired leases. The group stops delivering a message
+    (parks it) when its failures reach the limit or a worker asks for that, and earlier only because of a limit on age,
+    depth or deliveries (see ``Limits``). Exceptions: some groups drop such messages, and some do not count an expired
+    lease as a failure.
     """
 
     name = "Q4 attempts"
@@ -254,7 +255,7 @@ Message = tuple[str, int, int]
 
 
 class EffectivelyOnce(Invariant):
-    """Q8: acknowledging and publishing is atomic.
+    """Q8: acknowledging a message and publishing its output records (results) in one call is atomic.
 
     A worker's results are in the log completely or not at all, in the entry that acknowledges exactly the messages that
     they come from. At most one result is published per message and per deduplication key. A message whose result is
@@ -297,7 +298,7 @@ class EffectivelyOnce(Invariant):
         return True
 
     def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
-        """Check that published results are in the same log entry as the acknowledgements of exactly their messages."""
+        """Check that a worker's output records share a log entry with the acknowledgements of their inputs."""
         first = found[results.partition, results.values[0]]
         behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
         said = sorted((op.lease, offset) for op in settles for offset in op.offsets)
@@ -329,7 +330,7 @@ class EffectivelyOnce(Invariant):
             keys.add((where, era, key))
 
     def _check_closed(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
-        """Check that a message with a published result is done in the end, whether its worker got a response or not."""
+        """Check that a message whose output was published ends up finished, even if its worker got no response."""
         for (where, offset, era), lease in published.items():
             group = judged.groups[where]
             self.require(
@@ -341,7 +342,8 @@ class EffectivelyOnce(Invariant):
     def _check_all(
         self, judged: QueueOutcome, published: Mapping[Message, int], keys: set[tuple[str, int, bytes]], final: Final
     ) -> None:
-        """Check that every acknowledged message has a result, or shares its key with a message that has one."""
+        """Check that every acknowledged message has an output record, or shares a deduplication key with one that
+        has."""
         works = {(where, key) for where, _, key in keys}
         for partition, records in final.read.items():
             where = named(partition)
@@ -468,8 +470,8 @@ class OneActiveWorker(Invariant):
 
 
 class OwnLeases(Invariant):
-    """Q13: a worker's lease on a message lasts exactly until the latest deadline set for that message or for the whole
-    lease. Time is measured by the clock in the log entries.
+    """Q13: a worker holds a message exactly until the most recently set lease deadline, whether that was set for the
+    one message or for its whole batch. Time is measured by the clock in the log entries.
 
     No other worker is granted the message before the deadline, and no settlement counts after it. The worker learns
     when the message was first delivered. Exception: with ``late_acks``, a later acknowledgement may count while no

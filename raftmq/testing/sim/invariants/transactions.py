@@ -200,7 +200,7 @@ class OneFate(Invariant):
         return len(done)
 
     def _counted_offsets(self) -> set[int]:
-        """Return every offset that any group ever had committed, according to the coordinators' logs."""
+        """Replay the group coordinators' logs, and return every offset that a consumer group ever committed."""
         topic, counted = self._histories.metadata().topics.get(GROUPS_TOPIC), set[int]()
         for partition in () if topic is None else topic.partitions:
             history, machine = self._histories.of(partition.group), GroupsMachine()

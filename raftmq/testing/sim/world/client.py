@@ -154,7 +154,7 @@ def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Ra
     def connect(address: Address) -> SimChannel:
         if asyncio.get_running_loop() is not process.loop:
             raise RuntimeError(
-                "the client of a simulated cluster works in the cluster's own event loop only: make the test a plain "
+                "the client of a simulated cluster works only in the cluster's own event loop: make the test a plain "
                 "function, and hand its coroutine to `cluster.run(...)`"
             )
         return SimChannel(network, process, NodeId(address.port - CLIENT_PORT))

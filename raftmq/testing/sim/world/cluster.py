@@ -167,7 +167,7 @@ class SimCluster:
         """Run a coroutine in a process and return its result. This is for tests that drive a cluster step by step."""
         task = process.start_task(work)
         if not self.run(int(limit_s * 1_000_000), task.done):
-            raise TimeoutError(f"not done within {limit_s} s of virtual time")
+            raise TimeoutError(f"the task did not finish within {limit_s} s of virtual time")
         return task.result()
 
     def close(self) -> None:
@@ -205,7 +205,7 @@ class SimCluster:
 
     @property
     def assemblies(self) -> list[ObservedCore]:
-        """The node cores of the running nodes that belong to a cluster."""
+        """The broker cores (``NodeCore``) of the running nodes that belong to a cluster."""
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:
@@ -257,7 +257,8 @@ class SimCluster:
             raise Failure(f"{process.name} raised") from process.loop.failures[0]
 
     def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
-        """Trace a frame that reaches a node, and return the frame to deliver."""
+        """Add a peer frame to the trace when it arrives, and return it, after encoding and decoding it if the plan asks
+        for that."""
         self.note(f"{source.name}>{target.number}", describe(channel, frame))
         if not self.plan.through_codec:
             return frame

@@ -1,6 +1,6 @@
 """Simulates a node's write path on an in-memory disk, in the same order as ``replica.driver``.
 
-    round ──> queue ──> write (all that waits, one batch) ──> sync, after a while ──> persisted, on the loop
+    round ──> queue ──> write (all queued, as one batch) ──> sync, after a while ──> persisted, on the loop
 
 While a sync is in progress, the next rounds queue up: that is the group commit. A failed write or sync ends the
 process.
@@ -59,7 +59,7 @@ class DiskSpeed:
 
 
 class SimDriver:
-    """Writes and syncs a simulated node's batches of changes (rounds), and implements ``LogReader``.
+    """A simulated node's storage driver, which writes and syncs the replicas' changes in batches and serves reads.
 
     A round is the set of writes that the node's replicas have pending at one moment.
     """
@@ -78,7 +78,7 @@ class SimDriver:
         self._queue: list[Round] = []
         self._is_busy = False
         self._unsynced: list[WriteOp] = []
-        """The writes that become durable with the next sync, whoever requests it."""
+        """The writes that become durable with the next sync, regardless of what triggers it."""
         self._unsettled = 0
         self._stopped = False
         self.syncs = 0
@@ -141,7 +141,7 @@ class SimDriver:
         self.rearm()
 
     def rearm(self) -> None:
-        """Set the timer to the next deadline of the replicas."""
+        """Reschedule the timer for the replicas' earliest deadline, such as an election timeout or a heartbeat."""
         deadline = self._replicas.next_deadline()
         if self._timer is not None:
             if deadline == self._armed_for:
@@ -186,13 +186,13 @@ class SimDriver:
             self._on_thread(between(self._rng, HANDOVER_MICROS), self._write, rounds)
 
     def _write(self, rounds: list[Round]) -> None:
-        rounds += self._queue  # what was queued before the thread got to it
+        rounds += self._queue  # take everything that was queued before the storage thread started
         self._queue = []
         ops: list[WriteOp] = [op for each in rounds for op in each.ops]
         try:
             if ops:
                 if self._speed.full:
-                    raise StorageStalled("there is no room")
+                    raise StorageStalled("the disk is full")
                 self._store.write(ops)
                 self._unsynced += ops
         except StorageStalled:

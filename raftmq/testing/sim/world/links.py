@@ -161,7 +161,7 @@ class Links:
 
         async def serve(target: NodeProcess) -> bytes:
             if not target.listens_at(port):
-                raise Unavailable("no process listens there")
+                raise Unavailable("no process is listening at the node's address")
             return (await target.started(self._source.number).serve_forwarded(request)).response
 
         response = await self.network.call(self._source, node, serve, timeout_s)
@@ -219,7 +219,7 @@ class Transfer:
             async with asyncio.timeout(SILENCE_S):
                 return await self._arrived.get()
         except TimeoutError:
-            raise Unavailable("the source is silent") from None
+            raise Unavailable("the node that sends the snapshot stopped responding") from None
 
     async def _serve(self, source: NodeProcess) -> bytes:
         """Send the parts. This runs on the source's loop."""

@@ -175,7 +175,7 @@ class Network:
             self._end(stream)
 
     def died(self, process: NodeProcess, silently: bool) -> None:
-        """Report that `process` died.
+        """Handle the death of `process`, which breaks its connections.
 
         Its peers notice by a reset or, if `silently` (the machine is gone too), by keepalive.
         """
@@ -186,10 +186,10 @@ class Network:
                 elif target == process.number:
                     self.end(stream)
                 elif source == process.number:
-                    streams.remove(stream)  # what it sent before is on its way; its end needs no notice
+                    streams.remove(stream)  # its earlier frames are still in flight, and it need not be notified
 
     def stopped(self, process: NodeProcess) -> None:
-        """Report that `process` was paused, so that the streams to it break when their keepalive expires."""
+        """Handle a paused process: schedule the streams to it to break when their keepalive expires."""
         for (_, target), streams in sorted(self._streams.items()):
             for stream in streams:
                 if target == process.number:
@@ -220,10 +220,10 @@ class Network:
         if how is Cut.REFUSE or process is None or not process.listens_at(dialer.port):
             self.later(dialer.source.post, dialer.refused, attempt)
         else:
-            process.post(self._greeted, dialer, attempt, process)
+            process.post(self._handle_hello, dialer, attempt, process)
 
-    def _greeted(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
-        """Accept or refuse a stream's hello. This runs on the target's loop."""
+    def _handle_hello(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
+        """Accept or refuse the handshake of a new peer stream. This runs on the target node's event loop."""
         stream = Stream(dialer, process)
         if process.node_core is not None and dialer.source.is_alive and process.accept(stream):
             self.later(self._answered, dialer, attempt, stream)

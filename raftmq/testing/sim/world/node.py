@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class ObservedCore(NodeCore):
-    """A node core that records which replicas changed, and offers hooks for faults."""
+    """A broker core (``NodeCore``) that records which replicas changed, and has hooks for fault injection."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.touched: set[GroupId] = set()
@@ -116,7 +116,7 @@ class SimNode:
         self.disks = 1
         """The number of disks that the machine has had."""
         self.losses = 0
-        """How often its disk has lost what it synced."""
+        """How often the disk has lost synced data."""
         self.is_put_back = False
         """Whether the disk was rolled back to an older copy, and the node has not detected that yet."""
         self._has_started_since = True
@@ -158,7 +158,8 @@ class SimNode:
             socket.process_died()
 
     def lose_tail(self, batches: int) -> bool:
-        """Cut the power and lose about `batches` synced batches, enough to be detected.
+        """Cut the power, and make the disk lose at least `batches` synced write batches, or more if the node could not
+        detect so small a loss.
 
         Returns False if the log is too short.
         """
@@ -205,7 +206,7 @@ class SimNode:
 
     @property
     def core(self) -> ObservedCore:
-        """The node core of a running node that belongs to a cluster."""
+        """The broker core (``NodeCore``) of this node, which must be running and belong to a cluster."""
         assert self.process is not None, f"node {self.number} does not run"
         return self.process.core
 
@@ -282,7 +283,7 @@ class NodeProcess(Process):
 
     @property
     def core(self) -> ObservedCore:
-        """The node core of a process that belongs to a cluster."""
+        """The broker core (``NodeCore``) of this process, which must belong to a cluster."""
         assert self.node_core is not None, f"{self.name} is in no cluster"
         return self.node_core
 
@@ -415,7 +416,7 @@ class NodeProcess(Process):
 
     def _client_calls(self) -> CallDispatcher:
         if self.node_core is None:
-            raise grpc_status.decode("UNAVAILABLE", "no listener yet", ())
+            raise grpc_status.decode("UNAVAILABLE", "the node is not listening yet", ())
         return self.node_core.dispatcher
 
     # -- forming a cluster -------------------------------------------------------------------------------------------
@@ -429,7 +430,7 @@ class NodeProcess(Process):
 
         async def serve(target: NodeProcess) -> bytes:
             if not target.listens_at(port):
-                raise Unavailable("no process listens there")
+                raise Unavailable("no process is listening at the node's address")
             return target.identified(request).SerializeToString()
 
         data = await self._network.call(self, node, serve, timeout_s)

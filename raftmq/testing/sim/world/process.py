@@ -1,9 +1,9 @@
 """Provides virtual time, machine clocks and simulated processes.
 
-Agenda       everything that will happen, by (time, order of scheduling); time jumps from one thing to the next
+Agenda       all future events, ordered by time and then by scheduling; time jumps from one event to the next
 SimClock     one machine's monotonic and wall clock: its rate may differ, its wall clock may jump
 Process      an event loop that gets CPU time in turns, and can be paused or killed
-Trace        a rolling hash over every event, and the last of them in words; equal for two runs of one seed, in one
+Trace        a rolling hash over every event, and the text of the latest ones; equal for two runs of one seed, in one
              process or two, under any hash seed of Python
 """
 
@@ -118,7 +118,7 @@ class Process:
         self._turn_due = False
         self._timer_at: int | None = None
         self._armed_for: int | None = None
-        """When the timer that ``_timer_at`` is for is due, by the process's own clock."""
+        """The deadline of the timer that ``_timer_at`` refers to, by the process's own clock."""
         self._later: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class Process:
 
     def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a coroutine on this process's event loop, from outside that loop."""
-        return self.loop.create_task(work)  # which schedules its first step, and so asks for a turn
+        return self.loop.create_task(work)  # this schedules the task's first step, which requests a turn
 
     def on_thread(self, call: Callable[..., Any], *args: Any) -> None:
         """Run `call` as another thread of the process would: now, or on resuming if the process is paused."""
@@ -161,7 +161,7 @@ class Process:
             call(*args)
 
     def after_turn(self) -> None:
-        """Called after each turn of the event loop. The default does nothing."""
+        """Called after each event loop iteration. The default does nothing."""
 
     # -- the processor -----------------------------------------------------------------------------------------------
 
