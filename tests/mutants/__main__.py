@@ -1,4 +1,4 @@
-"""``python -m tests.mutants``: run the gate, and write down what it found."""
+"""``python -m tests.mutants``: check that every mutant is caught, and store the results."""
 
 from __future__ import annotations
 
@@ -36,13 +36,20 @@ def main() -> int:
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description="Are all known bugs caught?")
-    parser.add_argument("--only", nargs="*", metavar="NAME", help="these mutants; else all")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one for each core)")
-    parser.add_argument(
-        "--seeds", type=int, metavar="N", help="of the simulation at most; else as many as a mutant asks for"
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.mutants",
+        description="Check that the simulator or a test catches every mutant (known bug).",
     )
-    parser.add_argument("--results", type=Path, default=ROOT / "data" / "mutants.json", help="where results are kept")
+    parser.add_argument("--only", nargs="*", metavar="NAME", help="run only these mutants (default: all)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
+    )
+    parser.add_argument(
+        "--seeds", type=int, metavar="N", help="maximum number of seeds per mutant (default: each mutant's own limit)"
+    )
+    parser.add_argument(
+        "--results", type=Path, default=ROOT / "data" / "mutants.json", help="file that caches the results"
+    )
     parser.add_argument("--table", action="store_true", help="write a table of all results to data/mutants.md")
     return parser.parse_args()
 

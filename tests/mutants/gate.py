@@ -1,7 +1,7 @@
-"""The gate: every known bug has to be caught, by the simulation or by a test.
+"""Checks that the simulator or a test catches every mutant (a known bug that is patched into the code).
 
-Results are kept in a file under a key of what they are about: the code, the mutant, its test. Whatever has the same key
-is not run again, and a search goes on at the seed where it stopped.
+Results are cached in a file, under hashes of the code, the mutant and its test. A cached result is not computed again,
+and an interrupted search resumes at the seed where it stopped.
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ from tests.mutants.table import Mutant, all_mutants
 
 ROOT = Path(__file__).parent.parent.parent
 CHUNK = 10
-"""Seeds that one process runs before it says how far it has come."""
+"""The number of seeds that a process runs before it reports its progress."""
 _BROKEN = re.compile(r"^tests/mutants/\w+\.py:\d+: (TypeError|AttributeError|NameError)$", re.MULTILINE)
-"""What pytest says of an error that a mutant itself made."""
+"""Matches pytest's report of an error in the mutant's own code."""
 PRELOADED = ["tests.mutants.gate", "hypothesis", "xdist.plugin", "pytest_asyncio.plugin", "pytest_cov.plugin"]
 """Each step runs in a new process, which is forked from one that has imported these modules."""
 REWRITE_WARNING = "ignore::pytest.PytestAssertRewriteWarning"
-"""pytest warns about the plugins among them."""
+"""Silences the warning that pytest gives because its plugins are already imported."""
 TEST_S = 120
-"""A test that waits for longer has failed. Many mutants make their test wait for something that never happens."""
+"""The time after which a test counts as failed. Many mutants make their test wait for something that never happens."""
 SEED_CPU_S = 120
-"""A seed that takes longer spins: that is a way to fail, too."""
+"""The CPU time after which a seed is considered to be in an endless loop, which counts as catching the mutant."""
 
 
 @dataclass
 class Found:
-    """What is known of one mutant. ``tried``: seeds that ran, the one that caught it among them."""
+    """The results so far for one mutant. ``tried`` is the number of seeds that ran, including one that caught it."""
 
     key: str
     tried: int = 0
     check: str = ""
-    """What the simulation said; empty while it has not caught it."""
+    """The simulator check that caught the mutant, or an empty string if none has."""
     tested: str = ""
-    """"caught" or "missed", where a test is named and has run."""
+    """The result of the mutant's test: "caught", "missed", or empty if it has no test or the test has not run."""
 
     @property
     def is_caught(self) -> bool:
@@ -60,7 +60,7 @@ class Found:
 
 
 class Results:
-    """The file. Written after every step."""
+    """The file that caches the results of all mutants. It is saved after every test and every chunk of seeds."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -70,7 +70,7 @@ class Results:
             self.found = {name: Found(**one) for name, one in kept.items()}
 
     def of(self, mutant: Mutant, source: str) -> Found:
-        """What is known of `mutant` on this very code; nothing, if it is of another."""
+        """Return the cached results of `mutant`, or empty results if the code, the mutant or its test has changed."""
         key = f"{source} {mutant.digest} {_test_digest(mutant)}"
         known = self.found.get(mutant.name)
         if known is None or known.key != key:
@@ -94,7 +94,7 @@ def _test_digest(mutant: Mutant) -> str:
 
 @cache
 def files_of(test: Path) -> frozenset[Path]:
-    """A module of tests, and all that it uses of the tests' own: what it imports, and fixtures."""
+    """Return a test module's file, its conftest.py files, and all files in ``tests`` that they import recursively."""
     found: set[Path] = set()
     new = [test, *(folder / "conftest.py" for folder in test.parents if ROOT in folder.parents)]
     while new:
@@ -116,8 +116,10 @@ def files_of(test: Path) -> frozenset[Path]:
 def run_gate(
     mutants: list[Mutant], results: Results, jobs: int, seeds_max: int | None
 ) -> Iterator[tuple[Mutant, Found]]:
-    """Run what is not known yet, `seeds_max` of the seeds or as many as it asks for; yields each mutant when
-    it is decided."""
+    """Run the tests and seeds that have no cached result, and yield each mutant once it is caught or finally missed.
+
+    `seeds_max` replaces each mutant's own limit on the number of seeds.
+    """
     source = source_hash()
     left = {mutant.name: mutant for mutant in mutants}
     context = multiprocessing.get_context("forkserver")
@@ -148,7 +150,7 @@ def run_gate(
 
 
 def run_test(name: str, test: str) -> str:
-    """Run the named test with the mutant: it has to fail."""
+    """Run a test with the mutant applied. Returns "caught" if the test fails, and "missed" if it passes."""
     os.chdir(ROOT)
     said = io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(said):
@@ -162,7 +164,10 @@ def run_test(name: str, test: str) -> str:
 
 
 def search(name: str, first: int, count: int) -> tuple[int, str]:
-    """Run `count` seeds from `first` on with the mutant: how many have run by now, and what caught it, if any did."""
+    """Simulate up to `count` seeds, starting at `first`, with the mutant applied.
+
+    Returns the total number of seeds that have run, and the check that caught the mutant or an empty string.
+    """
     signal.signal(signal.SIGPROF, _spins)
     with pytest.MonkeyPatch.context() as patch:
         all_mutants()[name].apply(patch)
@@ -174,7 +179,7 @@ def search(name: str, first: int, count: int) -> tuple[int, str]:
 
 
 class _Spins(BaseException):
-    """Not for whoever catches errors inside."""
+    """Aborts a seed that exceeds its CPU time. It is a BaseException, so that the simulated code does not catch it."""
 
 
 def _spins(number: int, frame: FrameType | None) -> None:
@@ -191,14 +196,14 @@ def _run(seed: int) -> str:
         return "does not come to an end"
     except Unfit:
         raise
-    except Exception as error:  # noqa: BLE001  whatever it breaks, it was noticed
+    except Exception as error:  # noqa: BLE001  any exception means that the mutant was caught
         return f"{type(error).__name__} in the simulation"
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
 
 class Unfit(Exception):
-    """A mutant does not fit the code any more."""
+    """A mutant is outdated: its own code crashes because the code that it patches has changed."""
 
 
 def _expect_fitting(error: str, details: str) -> None:
@@ -210,7 +215,7 @@ def _expect_fitting(error: str, details: str) -> None:
 
 
 def told(error: str) -> str:
-    """Which check it was that failed, from what it said."""
+    """Return a short name for the check that failed, given the simulator's error message."""
     head = error.partition(":")[0]
     if len(head) > 3 and head[0] in "RLCQOTKP" and head[1].isdigit():
         return head

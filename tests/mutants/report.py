@@ -7,7 +7,7 @@ from tests.mutants.table import Mutant
 
 
 def table(rows: list[tuple[Mutant, Found]]) -> str:
-    """One row a mutant. What was not run is said to be so."""
+    """Return a table with one row per mutant, followed by totals. Mutants that did not run are marked as such."""
     lines = ["| Area | Mutant | What is wrong | Simulation: seeds, check | Test |", "|---|---|---|---|---|"]
     for mutant, found in rows:
         lines.append(

@@ -1,4 +1,4 @@
-"""What a mutant is, and the list of all of them."""
+"""Defines mutants, which are known bugs that can be patched into the code, and the registry of all of them."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ MODULES = (
     "compaction", "backups", "control", "clients", "rpc", "front_ends",
 )  # fmt: skip
 SEEDS = 500
-"""How far the simulation is searched for a mutant."""
+"""The maximum number of seeds that the simulator runs to catch a mutant."""
 SEEDS_WITH_TEST = 5
-"""The same, for a mutant whose test has missed it."""
+"""The maximum number of seeds for a mutant that names a test. They run only if the test misses the mutant."""
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """One known bug. ``test``: the node id of a test that catches it; empty: the simulation alone has to."""
+    """One known bug. ``test`` is the pytest node id of a test that catches it, or empty if the simulator must."""
 
     name: str
     area: str
@@ -39,17 +39,17 @@ class Mutant:
 
     @property
     def seeds(self) -> int:
-        """How many seeds are tried at most."""
+        """The maximum number of seeds to run for this mutant."""
         return SEEDS_WITH_TEST if self.test else SEEDS
 
     @property
     def digest(self) -> str:
-        """Over its source, and that of whatever it uses of this package: another one is another mutant."""
+        """A hash of the mutant's source, the helpers that it uses and its test id, which invalidates cached results."""
         return blake2b("".join([*_sources(self.apply, set()), self.test]).encode(), digest_size=8).hexdigest()
 
 
 def _sources(what: Any, seen: set[str]) -> Iterator[str]:
-    """Of a function or a class of this package, and of those that it names."""
+    """Yield the source of a function or class, and of the helpers and constants of this package that it uses."""
     if what.__qualname__ in seen:
         return
     seen.add(what.__qualname__)
@@ -66,7 +66,10 @@ def _sources(what: Any, seen: set[str]) -> Iterator[str]:
 
 
 def instead(patch: Patch, owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Put a function in the place of one of `owner`. It is given that one, and then its arguments."""
+    """Return a decorator that replaces the function `name` of `owner`.
+
+    The replacement receives the original function, followed by the arguments of the call.
+    """
 
     def put(function: Callable[..., Any]) -> None:
         original = getattr(owner, name)
@@ -79,13 +82,15 @@ _FOUND: dict[str, Mutant] = {}
 
 
 def mutant(area: str, file: str = "", test: str = "") -> Callable[[Apply], Apply]:
-    """Put a function into the list, under its name; its docstring says what is wrong. `file`, `test`: a test that
-    catches it."""
+    """Return a decorator that registers a function as a mutant under the function's name.
+
+    The function's docstring describes the bug. `file` and `test` name a test that catches it.
+    """
 
     def enter(apply: Apply) -> Apply:
         name = apply.__name__.replace("_", "-")
-        assert name not in _FOUND, f"two mutants are called {name}"
-        assert apply.__doc__, f"{name} does not say what is wrong"
+        assert name not in _FOUND, f"two mutants are named {name}"
+        assert apply.__doc__, f"{name} needs a docstring that describes its bug"
         _FOUND[name] = Mutant(
             name, area, apply.__doc__.strip().removesuffix("."), apply, f"{file}::{test}" if test else ""
         )
@@ -95,6 +100,6 @@ def mutant(area: str, file: str = "", test: str = "") -> Callable[[Apply], Apply
 
 
 def all_mutants() -> dict[str, Mutant]:
-    """By name, in the order of their modules, whichever was imported first."""
+    """Return all mutants by name, in the order of `MODULES` regardless of the import order."""
     modules = [importlib.import_module(f"{__package__}.{module}").__name__ for module in MODULES]
     return {name: one for module in modules for name, one in _FOUND.items() if one.apply.__module__ == module}
