@@ -327,8 +327,8 @@ class Core:
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
-        """Return when the leader was last heard from, by a Raft message or by a heartbeat between nodes, and restart
-        the election timer from that time.
+        """Return when the leader was last heard from, by a Raft message or by a heartbeat between nodes. If the
+        election timer was started before that time, restart it from then.
         """
         if self.leader is None:
             return LONG_AGO

@@ -298,7 +298,7 @@ class ConsistentCut:
         partitions that have no transaction or dead-lettering left to consider.
 
         The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
-        should not be older than their offsets. A partition is unconstrained if no consistency rule concerns it.
+        should not be older than their offsets.
         """
         if any(isinstance(tail.machine, GroupsMachine) and tail.cut > tail.start for tail in tails):
             for tail in tails:

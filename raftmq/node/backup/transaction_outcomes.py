@@ -91,10 +91,8 @@ class _Producer:
 
     def has_ended(self, where: Participant, decision: _Decision) -> bool:
         step = self.steps.get(where)
-        if decision.end == (
-            decision.epoch,
-            0,
-        ):  # Cluster version 10 does not number the commits and aborts that keep the epoch.
+        # Cluster version 10 does not number the commits and aborts that keep the epoch.
+        if decision.end == (decision.epoch, 0):
             return step is not None and (step.position > decision.end or step.phase is Phase.MARKED)
         return step is not None and step.position >= decision.end
 

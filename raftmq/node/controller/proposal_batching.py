@@ -71,7 +71,7 @@ class Decisions:
 
     async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
         """Queue the metadata change that `decide` computes, and return its events once they are committed and applied.
-        Raises DeadlineExceeded after `timeout_ms`.
+        Raises DeadlineExceeded after `timeout_ms`. ``Controller.decide`` lists the other errors.
         """
         request = _Request(decide, asyncio.get_running_loop().create_future())
         self._waiting.append(request)

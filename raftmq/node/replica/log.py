@@ -73,8 +73,8 @@ class Proposal:
     payload: bytes = b""
     payload_crc: int | None = None
     stamp: tuple[int, int] | None = None
-    """The monotonic and wall-clock timestamps, if the proposer had to know them. With None, those of the previous entry
-    are used."""
+    """The log tick (the log's replicated clock) and the wall-clock time, if the proposer had to know them. With None,
+    those of the previous entry are used."""
 
     @property
     def size(self) -> int:
@@ -100,7 +100,7 @@ class LogEnd:
         self._earlier_jumps = 0
         self._now = Tick(0)
         self._stamp_seen: Tick | None = None
-        """When this process first saw the log's newest monotonic timestamp. The leader assigned it no later."""
+        """When this process first saw the log's newest log tick. The leader had assigned it by then."""
         self._term_tick = 0
         """The log tick at which the last term that this replica led began."""
         self.checkpoints_from: int | None = None

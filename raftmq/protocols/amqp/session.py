@@ -143,9 +143,10 @@ class Session(ClientContext):
         return self.is_secret_name(name) or super().sees(resource, name)
 
     async def require_audited(self, permission: Permission, *more: Permission) -> None:
-        """Raise RaftmqError unless the client has all of these permissions, and write a denial to the audit log.
+        """Raise RaftmqError unless the client has all of these permissions.
 
-        A denial is counted and audited as a failed call of the first permission's method.
+        A denial is counted as a failed call of the first permission's method, and is written to the audit log if that
+        method is administrative.
         """
         try:
             self.require(permission, *more)

@@ -177,8 +177,9 @@ class _SliceBuilder:
         return self._done(replace(order.segment, before=moving.before), last)
 
     def _put(self, moving: _MovedRecords) -> None:
-        """Add the latest record of each key to the compacted segment, replacing the key's older record. The loop runs
-        once per record, so it makes as few calls as possible.
+        """Add the surviving records to the compacted segment: the latest of each key, which replaces the key's older
+        record, the records without a key, and unreadable batches. The first loop runs once per record, so it makes as
+        few calls as possible.
         """
         found = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in found]

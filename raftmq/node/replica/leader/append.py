@@ -304,8 +304,8 @@ class InSyncSet:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing was appended within the allowed replica lag, so that a replica must hold the whole log to be
-        in sync.
+        """Whether nothing was appended within the allowed replica lag as of the last call of ``floor``, so that a
+        replica must hold the whole log to be in sync.
         """
         return not self._growth
 

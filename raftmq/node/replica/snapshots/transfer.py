@@ -179,8 +179,8 @@ class SnapshotSender:
             yield ending
 
     async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
-        """Capture a snapshot of the local replica, retrying until all of its applied entries are on disk. Under load
-        they often are not.
+        """Capture a snapshot of the local replica, trying up to ``CUT_TRIES`` times for a moment when all of its
+        applied entries are on disk. Under load they often are not.
 
         The compacted segment may have to be kept unchanged (``held``) from then on.
         """
