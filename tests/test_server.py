@@ -170,7 +170,7 @@ def test_a_node_whose_disk_is_full_is_one_to_start_again(
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result([*real(path)[:4], 0, *real(path)[5:], 0]))
     monkeypatch.setattr(os, "umask", lambda mask: None)  # of this process
     assert run(alone(tmp_path), ONE) == EXIT_NOT_YET
-    assert "No space left on device: free some room" in told(capfd.readouterr().err)
+    assert "No space left on device: free disk space" in told(capfd.readouterr().err)
 
 
 async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(single: LocalCluster) -> None:

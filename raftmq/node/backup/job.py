@@ -274,7 +274,7 @@ class BackupJob:
         except NotFound:
             one.is_gone = True
         except TimeoutError:
-            one.problem = f"it has no leader; it is on node {', '.join(map(str, sorted(one.nodes)))}"
+            one.problem = f"it has no leader; its replicas are on node {', '.join(map(str, sorted(one.nodes)))}"
         except RaftmqError as error:
             one.problem = error.message
 

@@ -104,7 +104,7 @@ class Balancer:
         course = self._courses.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
         if course is not None and wait_ms > 0 and _due(image, course.plan):
-            return f"the next replica waits {-(-wait_ms // 1000)} s because of limits.snapshot_bytes_per_s"
+            return f"the next move waits {-(-wait_ms // 1000)} s because of limits.snapshot_bytes_per_s"
         plan, measured = await self.plan(image)
         self.follow(operation.id, plan, measured)
         return "planning the next moves" if plan.moves else ""

@@ -208,7 +208,7 @@ def _rejoin_advice(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> 
     repair = f"'raftmq cluster repair-node {me}'"
     if any(me in answer.vacant_nodes for answer in answers):
         return f"that disk was abandoned, so this one can replace it. Run {repair}"
-    why = "this directory is empty or was replaced, and must not vote under the old name. Restore the old directory, or"
+    why = "this directory is empty or was replaced, and must not vote as the old disk. Restore the old directory, or"
     if any(answer.has_controller for answer in answers):
         return f"{why} run {repair}"
     return (
@@ -219,7 +219,7 @@ def _rejoin_advice(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> 
 
 
 def _misdirected(node: NodeId, answer: peer_pb2.IdentifyResponse) -> str:
-    return f"the peer address of node {node} is answered by node {answer.me.node}: check the ports"
+    return f"node {answer.me.node} is listening on the peer address of node {node}: check the ports"
 
 
 _log = structlog.get_logger(__name__)

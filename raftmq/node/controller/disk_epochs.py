@@ -266,7 +266,7 @@ class DiskEpochs:
         data = await self._forward(peer.node, WITNESS_EPOCH, request.SerializeToString(), ANSWER_WITHIN_MS)
         answer = peer_pb2.WitnessEpochResponse.FromString(data)
         if answer.HasField("unknown"):
-            await self._lose(f"node {peer.node} has seen a later state of it")
+            await self._lose(f"node {peer.node} has seen a later state of this disk")
         else:
             self._row.shown[peer.store] = ShownEpochs(confirmed=shown.pending)
 

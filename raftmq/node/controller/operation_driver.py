@@ -284,7 +284,7 @@ class Operations:
         if operation.state is OperationState.RUNNING and next_moves(image, operation):
             begun = await self._decide(lambda image: next_moves(image, operation))
             self._balancing.began(operation, begun)
-            return "moves begin"
+            return "starting replica moves"
         moving = image.moves_of(operation.id)
         if moving:
             waits = await asyncio.gather(

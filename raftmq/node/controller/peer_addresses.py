@@ -239,9 +239,9 @@ class PeerDiscovery:
         if answer is None:
             return str(HostPort(*at))
         if answer.cluster_id == self._cluster_id:
-            return f"{HostPort(*at)} (node {answer.me.node} does)"
+            return f"{HostPort(*at)} (node {answer.me.node} answers there)"
         whose = "of another cluster" if answer.cluster_id else "with an empty disk"
-        return f"{HostPort(*at)} (node {answer.me.node} does, {whose})"
+        return f"{HostPort(*at)} (node {answer.me.node} {whose} answers there)"
 
     @property
     def _me(self) -> NodeId:

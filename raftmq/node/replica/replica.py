@@ -126,7 +126,7 @@ class Replica:
             self.node.step(message, now)
         except HistoryConflict as conflict:
             self._owner.events.history_conflict(self, str(conflict))
-            self.halt(f"the other replicas have another history: {conflict}", is_damaged=True)
+            self.halt(f"the log has diverged from the other replicas: {conflict}", is_damaged=True)
 
     def tick(self, now: Tick) -> bool:
         """Run the replica's timers, and return whether they produced work, which is rare. All other work follows from

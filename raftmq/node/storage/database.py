@@ -71,8 +71,7 @@ _START_OVER = (
     "number. Keep what was moved away until 'raftmq cluster status' shows all partitions in sync"
 )
 _DAMAGED = (
-    ". A file of the database is damaged, and must be rewritten: RocksDB will refuse all writes again and again"
-    + _START_OVER
+    ". A file of the database is damaged, so RocksDB will keep rejecting all writes, even after a restart" + _START_OVER
 )
 """Damage found by a read costs one replica. Damage found by a RocksDB compaction stops the node, now or at its next
 start."""

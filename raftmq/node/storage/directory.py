@@ -114,7 +114,7 @@ class DataDirectory:
         """Yield the problems of this directory, each with advice on how to fix it."""
         yield from self._fatal_problems()
         if self._names() and self._mode & 0o077:
-            yield f"{self.path} is open to other users: chmod 700 it, or start the node, which does so"
+            yield f"{self.path} is open to other users: run 'chmod 700' on it, or start the node to fix this"
 
     def _fatal_problems(self) -> Iterator[str]:
         """Yield the reasons why a node must not use this directory."""
@@ -127,7 +127,7 @@ class DataDirectory:
             )
         if is_foreign:
             yield (
-                f"{self.path} belongs to user {status.st_uid}, this process runs as {os.geteuid()}: start it as "
+                f"{self.path} belongs to user {status.st_uid}, but this process runs as {os.geteuid()}: run it as "
                 "the owner, or change the owner (chown -R)"
             )
         for name in sorted(names):

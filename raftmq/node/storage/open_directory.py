@@ -40,7 +40,7 @@ FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
 """The sync checkpoint record of a directory whose first open has not completed."""
 
 _START_OVER = (
-    "Move the directory away: the node then starts with an empty disk, as a new store that has to be admitted again"
+    "Move the directory away: the node then starts with an empty disk, and must be admitted to the cluster again"
 )
 
 

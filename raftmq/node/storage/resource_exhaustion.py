@@ -20,9 +20,9 @@ ROOM_FILES = 8
 _PAUSE_S = 0.1
 
 _ADVICE = {
-    errno.ENOSPC: "free some room, or inodes, on this file system",
-    errno.EDQUOT: "free some room, or raise the quota",
-    errno.EMFILE: "raise the limit of open files for raftmq (LimitNOFILE of systemd, ulimit -n)",
+    errno.ENOSPC: "free disk space or inodes on this file system",
+    errno.EDQUOT: "free disk space, or raise the disk quota",
+    errno.EMFILE: "raise the limit of open files for raftmq (LimitNOFILE in systemd, or ulimit -n)",
     errno.ENFILE: "raise the system's limit of open files (fs.file-max)",
     errno.ENOMEM: "free some memory",
 }
@@ -49,7 +49,7 @@ def _advice(error: BaseException) -> str | None:
 def check_room(path: Path, size: int) -> None:
     """Raise StorageStalled if writing `size` bytes would leave less than ``ROOM_BYTES`` free."""
     if free_bytes(path) < size + ROOM_BYTES:
-        raise StorageStalled(f"there is no room left on the file system of {path}", _PAUSE_S)
+        raise StorageStalled(f"there is no space left on the file system of {path}", _PAUSE_S)
 
 
 def capacity(path: Path) -> int:

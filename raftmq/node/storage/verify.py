@@ -134,14 +134,14 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
     try:
         store_id, mark = read_marker(directory.marker)
     except MarkerLost as problem:
-        report.error("marker", f"{problem}: whether synced writes are missing is not known")
+        report.error("marker", f"{problem}: cannot check whether synced writes are missing")
         return
     content = directory.marker.read_bytes()
     for number, at in enumerate((0, SLOT_BYTES), start=1):
         try:
             decode_mark(content[at : at + SLOT_BYTES])
         except MarkerLost as problem:
-            report.note("marker", f"slot {number}: {problem}; the other one is whole, as after a crash")
+            report.note("marker", f"slot {number}: {problem}; the other slot is intact, which is normal after a crash")
     identity = report.identity
     if identity is None:
         return
@@ -160,8 +160,8 @@ def _check_end(directory: DataDirectory, report: Report) -> None:
     except StorageError:
         report.note(
             "database",
-            "the write-ahead log does not end with a whole record, as after a crash; what the sync checkpoint "
-            "covers was compared with it",
+            "the write-ahead log does not end with a whole record, which is normal after a crash; synced writes "
+            "were checked against the sync checkpoint",
         )
 
 
@@ -172,7 +172,9 @@ def _check_replicas(database: Database, report: Report) -> None:
         place = f"group {row.group}"
         if row.damaged is not None:
             known.add(row.damaged)
-            report.note(place, f"it was found damaged; generation {row.damaged} is kept until it has caught up")
+            report.note(
+                place, f"it was found damaged; the old data (generation {row.damaged}) is kept until it has caught up"
+            )
         if row.installing is not None:
             known.add(row.installing)
             report.note(
@@ -193,7 +195,9 @@ def _check_replicas(database: Database, report: Report) -> None:
         except StorageError as error:
             report.error("database", f"{family.value}: {error}")
     for generation, families in sorted(left.items()):
-        report.note("database", f"generation {generation} belongs to no replica: left over in {', '.join(families)}")
+        report.note(
+            "database", f"generation {generation} belongs to no replica: leftover data in {', '.join(families)}"
+        )
 
 
 def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
@@ -201,7 +205,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
         with database.scan(Family.RAFT, b"", b"\xff" * 9) as cursor:
             stored = list(cursor)
     except StorageError as error:
-        report.error("database", f"the replicas' rows cannot be read: {error}")
+        report.error("database", f"the replicas' metadata cannot be read: {error}")
         return
     for key, value in stored:
         group: GroupId | str = key.hex()

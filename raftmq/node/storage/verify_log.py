@@ -176,7 +176,7 @@ class _Check:
             self._replays = False
             return None
         if entry.index != index:
-            report.problem(f"the row of entry {index} holds entry {entry.index}")
+            report.problem(f"the key of entry {index} holds entry {entry.index}")
         if chain is not None and not chain_follows(chain, entry):
             report.problem(f"the running checksum of the log does not match at entry {index}")
         if chain is not None:
@@ -268,7 +268,7 @@ class _Check:
         report, last = self._report, self._last
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:
-            report.problem(f"derived state is at log index {self._applied}, the log ends at {end}")
+            report.problem(f"derived state is at log index {self._applied}, but the log ends at {end}")
         if not self._stored:
             if self._row.group == CONTROLLER_GROUP and self._row.raft_start > 1:
                 report.problem(f"there is no derived state, and the log begins at entry {self._row.raft_start}")
@@ -281,7 +281,7 @@ class _Check:
             return
         if self._at_applied is not None and machine.next_offset != self._at_applied.next_offset:
             report.problem(
-                f"derived state is at offset {machine.next_offset}, the log has {self._at_applied.next_offset} there"
+                f"derived state is at offset {machine.next_offset}, but the log gives {self._at_applied.next_offset}"
             )
         replayed = self._replayed_rows
         if replayed is None and not self._replays and self._row.group != CONTROLLER_GROUP:
@@ -333,7 +333,9 @@ class _Check:
         except CorruptEntry:
             same = False
         if not same:
-            self._report.problem(f"the replica's row has another configuration for entry {entry.index} than the log")
+            self._report.problem(
+                f"the replica's metadata and its log differ on the Raft configuration in entry {entry.index}"
+            )
 
     def row(self) -> None:
         """Check the replica's stored term, commit index and configurations against its log."""
@@ -341,9 +343,12 @@ class _Check:
         if last is None:
             return
         if row.hard_state.term < last.term:
-            report.problem(f"the replica's term is {row.hard_state.term}, its log has entries of term {last.term}")
+            report.problem(f"the replica's term is {row.hard_state.term}, but its log has entries of term {last.term}")
         if row.commit_index > last.index:
-            report.problem(f"entries up to {row.commit_index} were committed, the log ends at {last.index}")
+            report.problem(f"entries up to {row.commit_index} were committed, but the log ends at {last.index}")
         for index in self._memberships:
             if index > last.index:
-                report.problem(f"the replica's row has a configuration of entry {index}, the log ends at {last.index}")
+                report.problem(
+                    f"the replica's metadata has a Raft configuration from entry {index}, "
+                    f"but the log ends at {last.index}"
+                )

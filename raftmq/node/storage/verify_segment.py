@@ -44,7 +44,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
     (found,) = logs.held_values(generation, [ROW])
     if found is None:
         if next(logs.held(generation, b"", b"\xff"), None) is not None:
-            problem("there are rows of a compacted segment without its own row")
+            problem("the compacted segment has data, but its summary is missing")
         return ""
     try:
         row = SegmentRow.decode(found)
@@ -52,7 +52,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
         problem(str(error))
         return ""
     if row.before < log_begins:
-        problem(f"the compacted segment ends at offset {row.before}, the log begins at {log_begins}")
+        problem(f"the compacted segment ends at offset {row.before}, but the log begins at {log_begins}")
     _Check(logs, generation, row, problem).records()
     return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
 
@@ -75,7 +75,7 @@ class _Check:
                 digest = hash_of_record(offset, value)
                 found = found.changed(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
-                    self._problem(f"the compacted segment has a record of offset {offset}, which lies outside of it")
+                    self._problem(f"the compacted segment has a record at offset {offset}, outside its offset range")
                 if not isinstance(kept.content, WholeBatch):
                     self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
             except (CorruptSegment, DecodeError) as error:
@@ -83,7 +83,7 @@ class _Check:
         if found != row:
             self._problem(
                 f"the compacted segment holds {found.records} records with {found.size} bytes "
-                f"and digest {found.digest:032x}; its own row says {row.records}, {row.size} and {row.digest:032x}"
+                f"and digest {found.digest:032x}; its summary says {row.records}, {row.size} and {row.digest:032x}"
             )
         self._expect(KEY, DELETION, self._keys, "keys")
         self._expect(DELETION, _END, self._deletions, "tombstones")
@@ -100,11 +100,11 @@ class _Check:
         else:
             self._keys += 1
         if by_offset != (key if is_deletion else None):
-            self._problem(f"the compacted segment is wrong about whether the record at offset {offset} is a tombstone")
+            self._problem(f"the compacted segment's tombstone index is wrong for the record at offset {offset}")
         else:
             self._deletions += is_deletion
 
     def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
         found = sum(1 for _ in self._logs.held(self._generation, begin, end))
         if found != count:
-            self._problem(f"the compacted segment knows {found} {what}, its records have {count}")
+            self._problem(f"the compacted segment's index has {found} {what}, but its records have {count}")

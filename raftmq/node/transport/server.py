@@ -108,7 +108,7 @@ class _Stream(InboundCall):
             self.finish()
 
     def on_silence(self) -> None:
-        self.finish(self._server.rejection(f"no hello within {ARRIVAL_S} s", self.connection))
+        self.finish(self._server.rejection(f"no handshake within {ARRIVAL_S} s", self.connection))
 
 
 class PeerServer:
@@ -281,7 +281,9 @@ class PeerServer:
         if not stream.is_newest:
             self.stats.stale_messages += 1
             self.counts.add(SEND, "ABORTED")
-            stream.end(headers.trailers(WireStatus("ABORTED", "a newer stream of this node has taken over", ())))
+            stream.end(
+                headers.trailers(WireStatus("ABORTED", "a newer stream from the same node has replaced this one", ()))
+            )
             return
         if not data and stream.wants_acks:
             stream.acknowledge()

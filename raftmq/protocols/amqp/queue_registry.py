@@ -336,7 +336,7 @@ class Queues:
                 and queue.claimed.is_set()
                 and (home.born, home.node) > (queue.born, self._directory.me)
             ):
-                self._give_way(queue, f"a newer one at node {home.node}")
+                self._give_way(queue, f"a newer queue on node {home.node}")
 
     def _give_way(self, queue: MemoryQueue, to: str) -> None:
         _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)

@@ -101,7 +101,7 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     if state.processes_down:
         yield "processes", False, f"down on this host: {', '.join(map(str, state.processes_down))}"
     hangs = state.busy_s > SYNC_TIMEOUT_S
-    waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
+    waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not responded"
     yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "completing normally"
     # A full disk is no reason to send clients away: they can still read, which may free space, and other nodes may be
     # just as full.
@@ -118,5 +118,5 @@ def _halted(halted: tuple[tuple[str, str], ...]) -> str:
     more = f" and {len(halted) - HALTED_NAMED} more" if len(halted) > HALTED_NAMED else ""
     return (
         f"halted: {names}{more} ({halted[0][1]}). Start this node with the version that the others run; "
-        "if it halts again, its disk is damaged, and 'raftmq verify' says where"
+        "if it halts again, its disk is damaged: run 'raftmq verify' for details"
     )

@@ -51,7 +51,7 @@ ADVICE = {
     ),
     # -- AMQP and SQS
     "amqp consumers cancelled": (
-        "Their queue cannot be read, for the reason given. The clients were notified, and most resubscribe "
+        "The consumers' queue cannot be read, for the reason given. The clients were notified, and most resubscribe "
         "automatically. Use 'raftmq explain' to inspect the queue."
     ),
     "amqp acknowledgements came too late": (

@@ -92,8 +92,8 @@ AMQP_CONNECTIONS_BLOCKED = _gauge(
 )
 AMQP_CHANNELS = _gauge("amqp_channels", "Open AMQP channels.")
 AMQP_CONSUMERS = _gauge("amqp_consumers", "Active AMQP consumers.")
-AMQP_TEMPORARY_QUEUES = _gauge("amqp_temporary_queues", "Temporary AMQP queues in this node's memory.")
-AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "Memory used by messages in temporary AMQP queues.")
+AMQP_TEMPORARY_QUEUES = _gauge("amqp_temporary_queues", "Transient AMQP queues in this node's memory.")
+AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "Memory used by messages in transient AMQP queues.")
 AMQP_MESSAGES = _counter("amqp_messages_total", "AMQP messages handled by this node, by event.", "event")
 SQS_CONNECTIONS = _gauge("sqs_connections", "Open SQS connections.")
 SQS_POLLS = _gauge("sqs_polls", "SQS ReceiveMessage calls in flight.")
@@ -187,14 +187,14 @@ QUOTA_REFUSED = _counter("quota_refused_total", "Requests rejected with QUOTA_EX
 QUOTA_DELAYED = _counter("quota_delayed_total", "Stream messages delayed by a quota.", "quota")
 
 # -- the disk
-STORAGE_QUEUE = _histogram("storage_queue_seconds", "How long a round of writes waited for the storage thread.")
-STORAGE_WRITE = _histogram("storage_write_seconds", "How long RocksDB took to apply the writes of one or more rounds.")
+STORAGE_QUEUE = _histogram("storage_queue_seconds", "How long a write batch waited for the storage thread.")
+STORAGE_WRITE = _histogram("storage_write_seconds", "How long RocksDB took to apply one or more write batches.")
 STORAGE_SYNC = _histogram("storage_sync_seconds", "Duration of one sync (fsync) of the write-ahead log.")
 STORAGE_ROUNDS = _counter(
-    "storage_rounds_total", "Write rounds completed. Rounds per sync show the effect of group commit."
+    "storage_rounds_total", "Write batches completed. Batches per sync show the effect of group commit."
 )
 STORAGE_STALLS = _counter("storage_stalls_total", "Writes that RocksDB stalled because it was behind.")
-STORAGE_QUEUED_ROUNDS = _gauge("storage_queued_rounds", "Write rounds waiting for the storage thread.")
+STORAGE_QUEUED_ROUNDS = _gauge("storage_queued_rounds", "Write batches waiting for the storage thread.")
 STORAGE_BUSY = _gauge("storage_busy_seconds", "Elapsed time of the write or sync in progress, or 0 if there is none.")
 STORAGE_SIZE = _gauge("storage_size_bytes", "Size of all files in the data directory.")
 STORAGE_FREE = _gauge("storage_free_bytes", "Free space of the file system of the data directory.")
@@ -224,14 +224,16 @@ CLOCK_JUMPS = _counter("clock_jumps_total", "Batches for which the wall clock wa
 SNAPSHOTS_SENT = _counter(
     "snapshots_sent_total", "Snapshots sent to other nodes, by step: begun, done or failed.", "step"
 )
-SNAPSHOTS_SENT_BYTES = _counter("snapshots_sent_bytes_total", "Entries and state sent in snapshots.")
+SNAPSHOTS_SENT_BYTES = _counter("snapshots_sent_bytes_total", "Size of the log entries and state sent in snapshots.")
 SNAPSHOTS_SENDING = _histogram("snapshots_sending_seconds", "Time taken to send a complete snapshot.")
 SNAPSHOTS_INSTALLED = _counter(
     "snapshots_installed_total",
     "Snapshots installed on this node, by step: begun, done or failed. The next attempt resumes a failed one.",
     "step",
 )
-SNAPSHOTS_RECEIVED_BYTES = _counter("snapshots_received_bytes_total", "Entries and state received in snapshots.")
+SNAPSHOTS_RECEIVED_BYTES = _counter(
+    "snapshots_received_bytes_total", "Size of the log entries and state received in snapshots."
+)
 SNAPSHOTS_INSTALLING = _histogram("snapshots_installing_seconds", "Time taken to fetch and write a snapshot.")
 
 # -- partitions that this node leads
@@ -263,7 +265,7 @@ PARTITION_COMPACTED_BYTES = _gauge(
     "partition_compacted_bytes", "Size of the compacted records on the leader's disk.", "topic", "partition"
 )
 PARTITION_DEPTH = _gauge(
-    "partition_depth_records", "Depth of a partition that has a depth limit.", "topic", "partition"
+    "partition_depth_records", "Unconsumed records in a partition that has a depth limit.", "topic", "partition"
 )
 PARTITION_HIGH_WATERMARK = _gauge(
     "partition_high_watermark_offset", "First offset that is not visible to consumers yet.", "topic", "partition"
@@ -281,7 +283,9 @@ CONTROLLER_KNOWN = _gauge("controller_known", "1 if this node knows the controll
 CONTROLLER_LEADER = _gauge("controller_leader", "1 if this node is the controller leader.")
 METADATA_INDEX = _gauge("metadata_log_index", "Log index of the latest metadata change applied on this node.")
 CLUSTER_NODES = _gauge(
-    "cluster_nodes", "Registered nodes, by state: live, or fenced if the controller does not hear them.", "state"
+    "cluster_nodes",
+    "Registered nodes, by state: live, or fenced if the controller gets no heartbeats from them.",
+    "state",
 )
 CLUSTER_VERSION = _gauge(
     "cluster_version", "Cluster version in use, which determines the formats that nodes may write."
@@ -292,7 +296,7 @@ CLUSTER_VERSION_NEWEST = _gauge(
 )
 CLUSTER_PARTITIONS = _gauge("cluster_partitions", "Partitions of all topics.")
 CLUSTER_LEADERLESS = _gauge("cluster_partitions_leaderless", "Partitions for which this node knows no leader.")
-NODE_SILENCE = _gauge("node_silence_seconds", "Time since the peer was last heard.", "peer")
+NODE_SILENCE = _gauge("node_silence_seconds", "Time since the last message from the peer.", "peer")
 
 # -- links to and from other nodes
 LINK_UP = _gauge("link_up", "1 if the stream to the peer is established.", "peer", "channel")

@@ -64,7 +64,7 @@ def test_all_empty_with_the_same_seed_form_the_cluster_and_all_of_them_the_same_
         ({2: empty(2)}, "node 3 does not answer yet"),
         ({2: empty(2), 3: None}, "node 3 does not answer yet"),
         ({2: empty(2), 3: empty(3, seed=b"another")}, "node 3 was started with another cluster.yml"),
-        ({2: empty(2), 3: empty(2)}, "the peer address of node 3 is answered by node 2"),
+        ({2: empty(2), 3: empty(2)}, "node 2 is listening on the peer address of node 3"),
     ],
 )
 def test_one_voter_that_is_not_empty_or_not_there_is_waited_for(
@@ -132,7 +132,7 @@ def test_a_cluster_of_another_name_is_not_joined() -> None:
 
 def test_a_formation_behind_a_wrong_address_is_not_adopted() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert "answered by node 2" in reason(decided(replica(3), {1: cluster.answer(replica(2))}))
+    assert "node 2 is listening on the peer address" in reason(decided(replica(3), {1: cluster.answer(replica(2))}))
 
 
 def test_the_cluster_id_tells_name_seed_and_every_pair_apart() -> None:

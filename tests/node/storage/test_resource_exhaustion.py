@@ -75,7 +75,7 @@ def test_without_room_a_write_is_not_even_tried_and_goes_on_with_it(
     store.sync()
     setattr(system, lacks, 0)
     for _ in range(3):
-        with pytest.raises(StorageStalled, match="no room left"):
+        with pytest.raises(StorageStalled, match="no space left"):
             store.write([put(log.entries[2:])])
     assert read_all(store) == log.entries[:2]
     with pytest.raises(StorageExhausted):
@@ -91,7 +91,7 @@ def test_a_full_disk_is_not_opened_and_not_touched(tmp_path: Path, system: FileS
     RocksStore(path, node=NODE).close()
     before = sorted(path.rglob("*"))
     setattr(system, lacks, 0)
-    with pytest.raises(StorageExhausted, match="free some room"):
+    with pytest.raises(StorageExhausted, match="free disk space"):
         RocksStore(path, node=NODE)
     assert sorted(path.rglob("*")) == before
     setattr(system, lacks, None)

@@ -110,7 +110,9 @@ def test_what_is_left_over_is_noted(flushed: Path, tmp_path: Path) -> None:
     write(path, PutEntries(Generation(9), tuple(real_log(3))))
     report = verify(path)
     assert report.is_sound
-    assert "database: generation 9 belongs to no replica: left over in log, payload, offsets, times" in notes(report)
+    assert "database: generation 9 belongs to no replica: leftover data in log, payload, offsets, times" in notes(
+        report
+    )
 
 
 def test_half_a_snapshot_is_nobodys_damage(flushed: Path, tmp_path: Path) -> None:
@@ -258,7 +260,7 @@ def test_one_slot_of_the_marker_may_be_torn_and_not_both(flushed: Path, tmp_path
     assert verify(path).is_sound
     assert any("slot 2" in note for note in notes(verify(path)))
     flip(path / "marker", 20)
-    assert any("is not known" in error for error in errors(verify(path)))
+    assert any("cannot check whether synced writes are missing" in error for error in errors(verify(path)))
 
 
 def test_the_marker_of_another_disk_is_found(flushed: Path, killed: Path, tmp_path: Path) -> None:
@@ -301,7 +303,7 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     ),
     "state beyond the log": (
         lambda _, b: [b.delete(Family.LOG, pair_key(GENERATION, index)) for index in (39, 40)],
-        "derived state is at log index 40, the log ends at 38",
+        "derived state is at log index 40, but the log ends at 38",
     ),
     "undecodable row": (
         lambda _, b: b.put(Family.RAFT, group_key(GROUP), b"\xff"),
@@ -341,8 +343,8 @@ def test_a_row_that_does_not_fit_its_log_is_found(flushed: Path, tmp_path: Path)
     store.write([PutReplica(replace(row, hard_state=HardState(Term(1)), commit_index=LogIndex(99)))])
     store.close()
     found = errors(verify(path))
-    assert any("term is 1, its log has entries of term 3" in error for error in found)
-    assert any("entries up to 99 were committed, the log ends at 40" in error for error in found)
+    assert any("term is 1, but its log has entries of term 3" in error for error in found)
+    assert any("entries up to 99 were committed, but the log ends at 40" in error for error in found)
 
 
 def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path: Path) -> None:

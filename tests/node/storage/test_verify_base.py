@@ -61,11 +61,11 @@ def test_each_kind_of_damage_is_told(disk: Path) -> None:
     cases = {
         "digest": [(records[0][0], None)],
         "fails its checksum": [(records[0][0], records[0][1][:-1] + b"?")],
-        "outside of it": [(record_key(1 << 30), records[0][1])],
+        "outside its offset range": [(record_key(1 << 30), records[0][1])],
         "as the latest of its key": [(keys[0][0], keys[1][1])],
-        "knows": [(KEY + bytes(16), keys[0][1])],
-        "is a tombstone": [(deletion_key(offset), b"x") for offset in range(100)],
-        "without its own": [(ROW, None)],
+        "index has": [(KEY + bytes(16), keys[0][1])],
+        "tombstone index is wrong": [(deletion_key(offset), b"x") for offset in range(100)],
+        "its summary is missing": [(ROW, None)],
         "cannot be decoded": [(ROW, b"\xff")],
         "the log begins at": [(ROW, SegmentRow().encode())],
     }

@@ -53,7 +53,7 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         ),
         (replace(WELL, serving=False), "clients: not served yet"),
         (replace(WELL, stopping=True), "clients: the node is stopping"),
-        (replace(WELL, busy_s=SYNC_TIMEOUT_S + 2), "writes: the disk has not answered for 12 s"),
+        (replace(WELL, busy_s=SYNC_TIMEOUT_S + 2), "writes: the disk has not responded for 12 s"),
         (
             replace(WELL, busy_s=SYNC_TIMEOUT_S + 2, stalled="there is no room left"),
             "writes: are held back: there is no room left, for 12 s",
@@ -71,8 +71,8 @@ def test_halted_replicas_are_told_with_what_to_do() -> None:
     halted = tuple((f"orders/{number}", "field 9 is not known to this version") for number in range(5))
     assert reasons(replace(WELL, halted=halted)) == [
         "replicas: halted: orders/0, orders/1, orders/2 and 2 more (field 9 is not known to this version). Start this "
-        "node with the version that the others run; if it halts again, its disk is damaged, and 'raftmq verify' says "
-        "where"
+        "node with the version that the others run; if it halts again, its disk is damaged: run 'raftmq verify' for "
+        "details"
     ]
 
 

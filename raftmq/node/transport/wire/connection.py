@@ -405,5 +405,5 @@ class Connection(asyncio.Protocol):
     def _on_go_away(self, last_call: int) -> None:
         if self._dials:
             for call in [call for number, call in self.calls.items() if number > last_call]:
-                call.fail("the other side takes no more calls", is_refused=True)
+                call.fail("the other side accepts no more calls", is_refused=True)
         self.retire()

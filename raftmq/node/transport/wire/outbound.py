@@ -166,7 +166,7 @@ class OutboundCall(Call):
 
     def on_error(self, error: RaftmqError) -> None:
         self.cancel()
-        self.status = WireStatus("INTERNAL", f"the answer cannot be read: {error}", ())
+        self.status = WireStatus("INTERNAL", f"the response cannot be read: {error}", ())
         self._tell()
 
     def on_failure(self, reason: str) -> None:
