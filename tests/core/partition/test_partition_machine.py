@@ -84,6 +84,8 @@ def test_time_passes_with_every_kind_of_entry_and_producers_expire_by_it() -> No
     machine.apply(log.data(1, producer=(1, 0, 0)))
     machine.apply(log.command(commands.TickCommand(), elapsed=EXPIRY_MS - 1))
     assert len(machine.producers) == 1
+    assert machine.producers.get(ProducerId(1), EXPIRY_MS - 1) is not None
+    assert machine.producers.get(ProducerId(1), EXPIRY_MS) is None
     machine.take_rows()
     machine.apply(log.entry(EntryKind.NOOP, elapsed=1))
     assert len(machine.producers) == 0
