@@ -62,7 +62,8 @@ class Resolver:
         wait_s = name.started_at + REFRESH_WAIT_S - time.monotonic() if name.addresses else FIRST_WAIT_S
         if wait_s > 0:
             with suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.wrap_future(name.lookup), wait_s)
+                async with asyncio.timeout(wait_s):
+                    await asyncio.wrap_future(name.lookup)
         if addresses := name.addresses:
             return addresses
         raise socket.gaierror(f"cannot resolve {host}: {name.error or 'the name server has not answered yet'}")

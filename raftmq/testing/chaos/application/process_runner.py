@@ -127,7 +127,8 @@ class ApplicationProcess:
             self.resume()
             try:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self.wait(), STOP_SECONDS)
+                    async with asyncio.timeout(STOP_SECONDS):
+                        await self.wait()
             finally:
                 await self.kill()
 

@@ -122,7 +122,8 @@ class Application:
         process = ApplicationProcess(name, arguments_of(command), self._environment)
         process.start()
         try:
-            return await asyncio.wait_for(process.wait(), self._plan.timeout), process.last_lines
+            async with asyncio.timeout(self._plan.timeout):
+                return await process.wait(), process.last_lines
         except TimeoutError:
             raise ApplicationError(f"{name} did not finish in {self._plan.timeout:g} s") from None
         finally:

@@ -148,7 +148,8 @@ class Load:
     async def pause(self, seconds: float) -> bool:
         """Sleep for `seconds`. Returns False if the load ends meanwhile."""
         try:
-            await asyncio.wait_for(self.stopping.wait(), seconds)
+            async with asyncio.timeout(seconds):  # Python 3.11's wait_for can swallow a cancellation.
+                await self.stopping.wait()
         except TimeoutError:
             return True
         return False

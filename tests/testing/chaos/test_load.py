@@ -1,0 +1,21 @@
+"""What the workloads of an experiment share."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.history.recording import Recorder
+
+
+async def test_a_worker_can_be_cancelled_just_as_the_load_ends(tmp_path: Path) -> None:
+    """An interrupted run does both at once, and would wait forever for a worker that missed its cancellation."""
+    load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"))
+    worker = asyncio.create_task(load.pause(3_600))
+    for _ in range(2):
+        await asyncio.sleep(0)
+    load.stopping.set()
+    worker.cancel()
+    await asyncio.wait([worker])
+    assert worker.cancelled()
