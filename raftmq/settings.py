@@ -165,7 +165,7 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     unused_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="Delete the topic and its records once nobody has read it for this long. 0 never deletes it.",
+        help="Delete the topic and its records once it has had no consumers for this long. 0 never deletes it.",
     )  # fmt: skip
     sqs_settings: str = setting(
         "", TEXT, high=65_536, since=12,
@@ -214,7 +214,7 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     backoff_factor_percent: int = setting(
         200, COUNT, low=100, high=10_000, since=2, api="backoff.factor_percent",
-        help="Factor by which the retry delay grows with each further failure. 200 doubles it.",
+        help="Multiplier, in percent, applied to the retry delay after each further failure. 200 doubles it.",
     )  # fmt: skip
     backoff_max_ms: int = setting(
         600_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.max",
@@ -238,11 +238,12 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     retention: Literal["log", "delete_on_ack", "all_groups"] = setting(
         "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"), since=2,
-        help="Which messages the log keeps for this group.",
+        help="When messages are deleted from the topic. `log`: by the topic's retention. `delete_on_ack`: once all "
+        "queue groups have finished them. `all_groups`: once the consumer groups have read them too.",
     )  # fmt: skip
     processed_keys_max: int = setting(
         10_000, COUNT, low=1, high=_KEYS_MAX, since=2,
-        help="Number of processed keys that each partition remembers for deduplication.",
+        help="Number of idempotency keys of processed messages that each partition remembers for deduplication.",
     )  # fmt: skip
     breaker_failures: int = setting(
         0, COUNT, high=_KEYS_MAX, since=2,
@@ -362,7 +363,7 @@ class QueueSettings(_WithDepth):
         BOOL,
         since=13,
         help="Whether `deliveries_max` is enforced when a message would be delivered again, instead of when it "
-        "returns.",
+        "is returned to the queue.",
     )
 
     @property

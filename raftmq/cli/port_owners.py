@@ -60,7 +60,10 @@ def command_line(pid: int) -> str:
 
 
 def has_ended(pid: int) -> bool:
-    """Return whether all threads of a process have exited, so that its ports are free again."""
+    """Return whether all threads of a process have exited, so that its ports are free again.
+
+    An empty command line does not prove this, because it disappears a moment before the sockets close.
+    """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

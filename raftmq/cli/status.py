@@ -109,7 +109,7 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
         return f"{line}; {waits_for}; until it is enabled, nodes can be rolled back to their previous release"
-    return f"{line}; the next one would wait for {', '.join(waits)}" if waits else line
+    return f"{line}; the next version would wait for {', '.join(waits)}" if waits else line
 
 
 PARTITION_COLUMNS = ("topic", "#partition", "#leader", "#epoch", "replicas", "in sync", "coming back", "lag (entries)")

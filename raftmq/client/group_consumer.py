@@ -321,7 +321,7 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """Return whether the records up to the offset `after` may be delivered, which for at-most-once delivery
+        """Return whether the records before the offset `after` may be delivered, which for at-most-once delivery
         requires a successful offset commit first.
 
         In commit mode "before", commit that offset first.

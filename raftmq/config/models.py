@@ -406,7 +406,8 @@ class ClusterConfig(Model):
 
     @property
     def seed_digest(self) -> bytes:
-        """A SHA-256 fingerprint of the initial cluster membership: the cluster name, and the voters' ids and addresses.
+        """A SHA-256 fingerprint of the initial cluster membership: the cluster name, and the voters' ids and peer
+        addresses.
 
         Nodes form a cluster only with nodes that have the same digest. So a node with the file of another cluster, or
         with an old copy of this file, cannot take part. The digest does not cover keys that may change later.

@@ -272,7 +272,7 @@ BACK = "until it is enabled, nodes can be rolled back to their previous release"
          "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is enabled, nodes can be "
          "rolled back to their previous release; 'raftmq cluster upgrade' enables it now"),
         (ClusterVersion(2, 2, (), (3,)),
-         "cluster version 2; the next one would wait for node 3 (not registered yet)"),
+         "cluster version 2; the next version would wait for node 3 (not registered yet)"),
     ],
 )  # fmt: skip
 def test_it_says_what_holds_the_cluster_version_back(version: ClusterVersion, line: str) -> None:

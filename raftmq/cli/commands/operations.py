@@ -304,7 +304,7 @@ def brings(present: int, version: int) -> list[str]:
     from raftmq.core.metadata.features import BROUGHT
 
     gains = [
-        f"  {number}: {BROUGHT.get(number, 'newer than this command: see the change log of raftmq')}"
+        f"  {number}: {BROUGHT.get(number, 'unknown to this release of raftmq: see the changelog')}"
         for number in range(present + 1, version + 1)
     ]
     return [f"the cluster uses version {present}, and all nodes support {version}, which adds:", *gains]
@@ -398,7 +398,7 @@ def _planned(plan: RecoveryPlan) -> Iterable[object]:
     if plan.given_up:
         yield f"Recovering from the surviving replicas permanently abandons the disks of {lost}:"
         for disk in plan.given_up:
-            yield f"  node {disk.node_id} {'runs, with another disk' if disk.replaced else 'does not answer'}"
+            yield f"  node {disk.node_id} {'is running with a new disk' if disk.replaced else 'does not answer'}"
         yield _MISSING
         yield _INSTEAD
         yield f"Make sure that {lost} never start again with these disks. {_NEVER_AGAIN}"

@@ -123,8 +123,8 @@ def _header_at(rows: Sequence[_Row], key: str) -> int | None:
 
 
 def _refuse_title(rows: Sequence[_Row]) -> None:
-    """Raise RowError if the first CSV row has only one non-empty field, since it may be a title instead of the
-    header.
+    """Raise RowError if the first CSV row has three or more fields and only one is non-empty, since it may be a
+    title instead of the header.
     """
     if rows and rows[0].is_title and len(rows[0].fields) > 2:
         title = "".join(rows[0].fields).strip()

@@ -372,7 +372,7 @@ class PartitionSender:
         return is_another and isinstance(error, UnknownProducer)
 
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
-        """Handle a non-retriable error of the oldest queued batch.
+        """Handle the final failure of the oldest queued batch, after a non-retriable error or the delivery timeout.
 
         Depending on the error, the later batches fail too, or are sent with new sequence numbers.
         """

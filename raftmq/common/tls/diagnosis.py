@@ -62,8 +62,8 @@ def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
         return f"the node's certificate is refused: {error.verify_message}"
     except ssl.SSLError as error:
         if error.reason == "WRONG_VERSION_NUMBER":
-            return "the node does not speak TLS at this port: connect without it"
-        return f"TLS fails: {error.reason or error}"
+            return "the node does not speak TLS at this port: connect without TLS"
+        return f"the TLS connection failed: {error.reason or error}"
     except OSError:
         return ""
 
@@ -114,8 +114,8 @@ def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
         if secured.recv(1):
             return ""
     if pems.key:
-        return "the node does not accept this client's certificate: it has to be signed by an authority that it trusts"
-    return "the node asks for a client certificate, and there is none"
+        return "the node does not accept this client's certificate: it must be signed by a CA that the node trusts"
+    return "the node asks for a client certificate, but none is configured"
 
 
 # -- while a cluster moves from plain text to TLS, or back -------------------------------------------------------------

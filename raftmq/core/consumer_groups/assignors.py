@@ -194,7 +194,7 @@ class _Assignment:
 
 
 def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
-    """Compute each member's fair share of partitions. For each set of members that subscribe to the same topics, return
+    """Compute each member's fair share of partitions. For each distinct set of subscribers to a partition, return
     the number of partitions per member, and how many members get one more.
 
     This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``level`` corrects.

@@ -91,7 +91,7 @@ class Router:
                     reached[further] = None
                     turns.append(further)
         if any(binding.label.startswith(SNS) for step in steps for binding in step.bindings):
-            error = f"exchange {exchange} leads to a subscription with a filter or an envelope: publish by SNS"
+            error = f"exchange {exchange} routes to an SNS subscription with a filter or an envelope: publish by SNS"
             return Route((), tuple(steps), error)
         return Route(tuple(topics), tuple(steps))
 

@@ -47,18 +47,18 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
 BROUGHT = {
-    1: "topics, producers, message ids, sessions, operations",
-    2: "exchanges, queue groups, consumer groups and their expiry, limits on depth, quotas of clients",
-    3: "copies of dead letters that name the parking of which they are",
-    4: "drain rates that are shared by all partitions of a topic",
-    5: "limits on the depth of queue groups",
-    6: "a bound on what becomes of the messages of queue groups in one step",
-    7: "users who sign in with a password, rules for what users may do, batches of Kafka's producers as they came",
-    8: "more partitions for a topic, members of consumer groups that go back to earlier offsets",
-    9: "logouts that end a session, Kafka's settings that topics keep, offsets deleted of topics that a group left",
-    10: "transactions, topics that keep the newest record of each key",
-    11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
-    12: "queues and topics of the clients of SQS and SNS, access keys",
+    1: "topics, producers, message ids, sessions, cluster operations",
+    2: "exchanges, queue groups, consumer groups and their expiry, backlog limits, client quotas",
+    3: "separate dead-letter copies each time a message is dead-lettered",
+    4: "delivery rate limits that are shared by all partitions of a topic",
+    5: "backlog limits for queue groups",
+    6: "a limit on the number of queue messages that change state in one log entry",
+    7: "password authentication, ACLs, storing Kafka record batches unchanged",
+    8: "adding partitions to a topic, committing earlier offsets as a consumer group member",
+    9: "session revocation on logout, stored Kafka topic configs, deleting the offsets of unsubscribed topics",
+    10: "transactions, log compaction",
+    11: "numbered transaction markers, AMQP queues and exchanges, and their settings",
+    12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
 }
 """The features that each version added, as texts for users."""
@@ -168,7 +168,8 @@ def batch_bytes_max(cluster_version: int) -> int:
 
 
 def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
-    """Return the queue `settings` with those that need a newer cluster version than this one reset to defaults.
+    """Return the queue `settings`, with those added in version DUE_TIMES or later reset to their defaults if the
+    cluster version is older than that.
 
     Front ends use this so that their clients can still create queues during an upgrade.
     """

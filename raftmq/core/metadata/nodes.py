@@ -86,7 +86,7 @@ def _check_parent(image: MetadataImage, event: NodeRegistered) -> None:
 
 
 def _role(node: NodeRegistered) -> str:
-    return f"a process of node {node.parent}" if node.parent else "a host of its own"
+    return f"a process of node {node.parent}" if node.parent else "the main process of its host"
 
 
 def was_removed(node: NodeId) -> PreconditionFailed:

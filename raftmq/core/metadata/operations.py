@@ -364,19 +364,17 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
     node, moves, there = operation.node, operation.moves, len(left(image, operation))
     gone = max(0, moves - there)
     if operation.kind is OperationKind.REPAIR_NODE:
-        return (
-            f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' goes on with the rest"
-        )
+        return f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' repairs the rest"
     if operation.kind is OperationKind.BALANCE:
-        return "replicas that have moved stay where they are; 'raftmq cluster balance' goes on with the rest"
+        return "replicas that have moved stay where they are; 'raftmq cluster balance' moves the rest"
     if operation.kind is not OperationKind.DRAIN_NODE:
         return ""
-    again = f"node {node} is in use again, and gets new topics"
+    again = f"node {node} is back in service, and gets new topics"
     if not gone:
         return f"nothing has moved: {again}"
     return (
         f"{gone} of {moves} replicas have moved to other nodes and stay there, {there} stay on node {node}: {again}. "
-        "'raftmq cluster balance' gives it its share again"
+        "'raftmq cluster balance' moves replicas back to it"
     )
 
 
@@ -390,12 +388,12 @@ def done_at(image: MetadataImage, operation: OperationRecord) -> str:
         return _return_to_service_hint(node)
     is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
     if operation.kind is OperationKind.ADD_NODE and is_empty:
-        return f"node {node} gets new topics, and holds nothing yet: 'raftmq cluster balance' gives it its share"
+        return f"node {node} gets new topics, but has no replicas yet: 'raftmq cluster balance' moves replicas to it"
     return ""
 
 
 def _return_to_service_hint(node: NodeId) -> str:
-    return f"'raftmq cluster add-node {node}' takes the node back into use, and then 'raftmq cluster balance' fills it"
+    return f"'raftmq cluster add-node {node}' returns the node to service; 'raftmq cluster balance' then refills it"
 
 
 def ended(
@@ -621,7 +619,7 @@ def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozense
 def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Event]:
     node, peer = known.id.node, (known.peer_host, known.peer_port)
     removed = _started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)
-    why = f"the disk was given up: 'raftmq cluster repair-node {node}' takes another"
+    why = f"the disk was declared lost: 'raftmq cluster repair-node {node}' rebuilds the replicas on a new disk"
     vacant = NodeRegistered(
         ReplicaId(node, VACANT), BootCount(0), known.host, known.client_port, *peer, known.http_port, known.rack,
         known.max_cluster_version, parent=known.parent,

@@ -368,7 +368,7 @@ def plan_voters(
         late = sorted(wanted - membership.voters - frozenset(caught_up))
         if not late:
             return MembershipPlan(Membership(wanted, learners=membership.learners - wanted))
-        waits = f"node {late[0].node} catches up with the metadata"
+        waits = f"node {late[0].node} is catching up with the metadata"
     # A removed node stays a learner until it has received the log entry that removed it.
     gone = {
         learner

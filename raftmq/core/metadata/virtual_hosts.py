@@ -54,7 +54,7 @@ def find(image: MetadataImage, name: str) -> VirtualHost | None:
 
 
 def of(image: MetadataImage, broker_name: str) -> VirtualHost:
-    """Return the virtual host that a topic or an exchange belongs to, by looking up the prefix of its name."""
+    """Return the virtual host that a topic or an exchange belongs to, with its original, unescaped name."""
     record = image.virtual_hosts.get(prefix_of(broker_name))
     return VirtualHost.containing(broker_name) if record is None else VirtualHost(record.name)
 

@@ -107,8 +107,8 @@ class ProduceMethod:
         return Target(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
 
     def parts(self, request: broker_pb2.ProduceRequest, topic: TopicRecord, count: int) -> list[SubRequest]:
-        """Validate a produce request, and split it by partition as if `topic` had `count` partitions. Deduplication
-        uses this to find where the records of a retry went before the topic gained partitions.
+        """Validate a produce request that has a message id, and split it by partition as if `topic` had `count`
+        partitions. Deduplication uses this to find where the records of a retry went before the topic grew.
         """
         _check_shape(request, topic)
         acks_of(request)

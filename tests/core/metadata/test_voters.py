@@ -45,7 +45,7 @@ def test_who_registers_learns_and_an_even_number_of_voters_is_nothing_to_grow_to
     assert step(image_of(1, 2, 3, 4), Membership(some(1, 2, 3))) == learning
     assert step(image_of(1, 2, 3, 4), learning, 4) == ""
     five = Membership(some(1, 2, 3), learners=some(4, 5))
-    assert step(image_of(1, 2, 3, 4, 5), five, 4) == "node 5 catches up with the metadata"
+    assert step(image_of(1, 2, 3, 4, 5), five, 4) == "node 5 is catching up with the metadata"
     assert step(image_of(1, 2, 3, 4, 5), five, 4, 5) == Membership(some(1, 2, 3, 4, 5))
     assert step(image_of(1, 2, 3, 4, 5, fenced=(5,)), five, 4, 5) == ""
 
@@ -53,7 +53,7 @@ def test_who_registers_learns_and_an_even_number_of_voters_is_nothing_to_grow_to
 def test_a_vote_moves_from_a_node_that_leaves_to_one_that_has_caught_up() -> None:
     now = Membership(some(1, 2, 3), learners=some(4))
     image = image_of(1, 2, 3, 4, leaving=(1,))
-    assert step(image, now) == "node 4 catches up with the metadata"
+    assert step(image, now) == "node 4 is catching up with the metadata"
     assert step(image, now, 4) == Membership(some(2, 3, 4))
     assert step(image, Membership(some(2, 3, 4))) == Membership(some(2, 3, 4), learners=some(1))
     assert step(image_of(1, 2, 3, leaving=(1,)), Membership(some(1, 2, 3))) == (

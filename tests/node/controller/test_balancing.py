@@ -128,7 +128,7 @@ def test_a_cancelled_balance_leaves_every_partition_whole(cluster: Nodes) -> Non
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED
-    assert "'raftmq cluster balance' goes on with the rest" in over.reason
+    assert "'raftmq cluster balance' moves the rest" in over.reason
     assert held(cluster)[4] < 9
     expect_settled(cluster)
 

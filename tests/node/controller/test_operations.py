@@ -276,7 +276,7 @@ def test_a_drain_that_is_cancelled_says_how_far_it_came_and_how_to_go_back(clust
     assert over.reason.startswith(
         f"{before - stays} of {before} replicas have moved to other nodes and stay there, {stays}"
     )
-    assert "'raftmq cluster balance' gives it its share again" in over.reason
+    assert "'raftmq cluster balance' moves replicas back to it" in over.reason
     assert not cluster.image(cluster.leader()).nodes[NodeId(node)].leaving
 
 
@@ -285,5 +285,5 @@ def test_a_drain_that_is_over_says_how_it_is_taken_back(cluster: Nodes) -> None:
     node = next(number for number in cluster.nodes if number != controller)
     operation = ask(cluster, "drain_node", NodeId(node))
     assert until_over(cluster, operation).state is OperationState.DONE
-    with pytest.raises(PreconditionFailed, match=f"raftmq cluster add-node {node}' takes the node back"):
+    with pytest.raises(PreconditionFailed, match=f"raftmq cluster add-node {node}' returns the node to service"):
         ask(cluster, "cancel", operation.id)

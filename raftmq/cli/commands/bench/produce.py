@@ -89,7 +89,10 @@ def warm_up(setting: Setting) -> float:
 
 
 async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
-    """Run the produce benchmark's correctness checks: no record failed, and the topic has all acknowledged records."""
+    """Run the produce benchmark's correctness checks: no record failed, and the topic has all acknowledged records.
+
+    The topic must have been empty before the benchmark.
+    """
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
         await counted(cluster, topic, produced.acknowledged, produced.unknown),

@@ -137,7 +137,7 @@ class FlashSale:
         ]
         await asyncio.gather(*(self._offer(node, partition) for partition, node in enumerate(nodes)))
         sale.memory_before = self._memory()
-        self._view.event(f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} a second can be served")
+        self._view.event(f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} records/s can be processed")
         began, calls = loop.time(), sale.seconds * DRAIN_PER_S * RUSH // BASKET
         offers = []
         for turn in range(calls):

@@ -404,7 +404,8 @@ class Queues:
 
     def _first_idle(self, group: QueueGroup) -> int:
         """Return the lowest offset that a group must still read from the log to deliver it. Delayed, in-flight and
-        dead-lettered records do not count, nor do records with a copy outside the log.
+        dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return the
+        next offset to enqueue.
         """
         lowest = [
             offset

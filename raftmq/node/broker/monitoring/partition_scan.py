@@ -61,8 +61,8 @@ class Scan:
         return response
 
     async def _step(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
-        """Search the offsets in [offset, end). Return the matching records and the number of records scanned, or None
-        if the deadline has passed.
+        """Search the offsets in [offset, end). Return the matching records in offset order and the number of records
+        scanned, or None if the deadline has passed.
         """
         found: list[monitoring_pb2.FoundRecord] = []
         searched = 0

@@ -356,7 +356,7 @@ class Authorizer:
         *,
         audit: AuditLog | None = None,
     ) -> None:
-        """Create an authorizer that enforces `permissions`. `owners` records which user owns each producer id; without
+        """Create an authorizer that enforces `permissions`. `owners` ties each producer id to its user; without
         it, ownership is not checked. `image` returns the current cluster metadata.
         """
         self.permissions = permissions
@@ -407,8 +407,8 @@ class Authorizer:
             self._owners.check(caller, producer_id, field)
 
     async def own(self, caller: Caller, producer_id: int) -> int:
-        """Register `caller` as the owner of a newly allocated producer id or range of ids, so that other users cannot
-        use it. Return the id that the client must use.
+        """Tag a newly allocated producer id, or the first id of a range, as belonging to `caller`, so that other users
+        cannot use it. Return the tagged id, which the client must use.
         """
         return (
             producer_id
