@@ -78,7 +78,7 @@ def _image(directory: Path) -> Path:
 
 
 def _needs_root() -> str:
-    return "" if os.geteuid() == 0 else "mounting a file system takes root"
+    return "" if os.geteuid() == 0 else "mounting a file system requires root privileges"
 
 
 def _run(command: Sequence[str]) -> str:

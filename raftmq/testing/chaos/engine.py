@@ -62,22 +62,22 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
                 begun = True
                 await _Run(experiment, settings.seed, arena, history, view, fault_log).run()
             except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
-                began = "the run broke off" if begun else "the cluster did not come up"
+                began = "the run was aborted" if begun else "the cluster did not start"
                 view.note(f"{began}: {_said(error)}")
                 history.write("broken", message=f"{began}: {_said(error)}")
             except asyncio.CancelledError:
                 history.write("broken", message="the run was interrupted")  # for `raftmq chaos check`
                 raise
     except Exception as error:  # noqa: BLE001  teardown failed, so processes may be left over
-        left = f"the run could not be ended: {_said(error)}"
+        left = f"cleanup after the run failed: {_said(error)}"
     finally:
         (folder / FAULTS_FILE).write_text("".join(json.dumps(entry) + "\n" for entry in fault_log))
     try:
         events = await asyncio.to_thread(load, folder / HISTORY_FILE)
-        view.note(f"judge {events.events:,} events")
+        view.note(f"check {events.events:,} events")
         verdict = await asyncio.to_thread(judge, experiment, events, fault_log)
     except Exception as error:  # noqa: BLE001  a check with a bug: `raftmq chaos check` shows where
-        reason = f"the history cannot be judged: {_said(error)}"
+        reason = f"the history could not be checked: {_said(error)}"
         verdict = Verdict(experiment.name, Level.INVALID, (reason,))
         events = History()
     if left:
@@ -112,7 +112,9 @@ def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
         (plan.workload, workloads.why_unavailable(plan, tls=tls)) for plan in experiment.workloads
     ]
     if experiment.application is not None and tls:
-        loads.append(("application", "it cannot be given certificates, so it needs a cluster without TLS"))
+        loads.append(
+            ("application", "TLS certificates cannot be passed to the application, so it needs a cluster without TLS")
+        )
     found = dict.fromkeys([*reasons, *loads])
     return [f"{name}: {reason}" for name, reason in found if reason]
 
@@ -215,8 +217,8 @@ class _Run:
         view.note(f"load begins; seed {self.seed}")
         try:
             await self._inject_all()
-            view.phase = "load, all healed"
-            view.note("all healed; the load goes on")
+            view.phase = "load without faults"
+            view.note("all faults are healed; the load continues")
             await asyncio.sleep(experiment.settle)
         finally:
             load.stopping.set()
@@ -228,8 +230,8 @@ class _Run:
         await arena.observer.stop()
 
     async def _last_reading(self, load: Load) -> None:
-        self.view.phase = "the last reading"
-        self.view.note("wait until replicas are equal, and read everything")
+        self.view.phase = "final read"
+        self.view.note("wait until the replicas are identical, and read all records")
         for message, late in await final_read.read_out(self.arena, load):
             self._amiss(message, late=late)
         observer.write_resources(self.arena.processes, self.recorder)
@@ -240,7 +242,10 @@ class _Run:
         if load.tasks:
             _, stuck = await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS)
         for task in stuck:
-            self._amiss(f"{task.get_name()} had no answer {DRAIN_SECONDS:.0f} s after the load", late=True)
+            self._amiss(
+                f"{task.get_name()} was still waiting for a response {DRAIN_SECONDS:.0f} s after the load ended",
+                late=True,
+            )
         await final_read.wait_drained(self.arena, load)
         await _end_all(load.working)
         await final_read.wait_consumed(self.arena, load)

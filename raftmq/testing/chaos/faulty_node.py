@@ -149,7 +149,7 @@ class FaultyReceiver:
     async def parts(
         self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
-        """Yield the chunks of a snapshot that `node` fetches, pausing while the link to that node is slow or cut."""
+        """Yield the chunks of a snapshot that `node` fetches. Cutting the link stops the transfer for good."""
         await self._heard(node)
         async with aclosing(parts):
             async for part in parts:
@@ -157,7 +157,7 @@ class FaultyReceiver:
                 yield part
 
     async def _heard(self, node: int) -> None:
-        """Wait while the injected faults delay or block calls from `node`. This may never return."""
+        """Apply the injected delay to a call from `node`. Never returns if a fault blocks calls from that node."""
         cells = self._cells
         if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
             await self._block_forever()
@@ -165,7 +165,7 @@ class FaultyReceiver:
             await asyncio.sleep(2 * cells[Order.DELAY_MS] / 1000)
 
     async def _may_answer(self, node: int) -> None:
-        """Wait while the injected faults delay or block responses to `node`. This may never return."""
+        """Return at once, or never if an injected fault blocks responses to `node`."""
         if is_marked(self._cells, Order.MUTE_TO, node):
             await self._block_forever()
 

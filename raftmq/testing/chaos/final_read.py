@@ -85,9 +85,9 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
     """
     amiss = [(answer, False) for answer in _broken_nodes(arena)]
     if await _settled(arena) is None:
-        amiss.append((f"replicas were not equal, or not led, {QUIET_SECONDS:.0f} s after the load", True))
+        amiss.append((f"replicas still differed, or had no leader, {QUIET_SECONDS:.0f} s after the load ended", True))
     if not await _write_metadata(arena):
-        amiss.append((f"nodes had different metadata {METADATA_SECONDS:.0f} s after the load", True))
+        amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
     try:
         bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
         async with arena.admin.consumer(
@@ -146,7 +146,7 @@ def _broken_nodes(arena: RunContext) -> Iterator[str]:
         if arena.processes.pid(node) is None:
             yield f"node {node} exited unexpectedly; its last log line: {log.rstrip().rpartition(chr(10))[2][:300]}"
         if (position := log.find("Traceback (most recent call last)")) >= 0:
-            yield f"node {node} met an unexpected error, at byte {position} of its log"
+            yield f"node {node} logged a traceback, at byte {position} of its log file"
 
 
 async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[PartitionOffsets]) -> list[str]:
@@ -164,7 +164,9 @@ async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[Partitio
             if (bound := bounds.get(_name(replica))) is not None:
                 given["given"] = await _read_copy(arena, node, load.topic, bound)
                 if given["given"] is None:
-                    silent.append(f"node {node} did not give what it has of {_name(replica)} for {COPY_SECONDS:.0f} s")
+                    silent.append(
+                        f"node {node} did not serve its replica of {_name(replica)} within {COPY_SECONDS:.0f} s"
+                    )
             load.recorder.write(
                 "replica",
                 node=node,

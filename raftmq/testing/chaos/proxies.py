@@ -69,8 +69,8 @@ def why_missing() -> str | None:
         return "the Python package toxiproxy-python is not installed (pip install 'raftmq[chaos]')"
     if find_server() is None:
         return (
-            f"no toxiproxy-server: put it on PATH, or name it in {BINARY_VARIABLE}. "
-            "https://github.com/Shopify/toxiproxy has it, and 'make toxiproxy' in raftmq's source tree builds it"
+            f"toxiproxy-server was not found: add it to PATH, or set {BINARY_VARIABLE} to its path. Download it from "
+            "https://github.com/Shopify/toxiproxy, or build it with 'make toxiproxy' in raftmq's source tree"
         )
     return None
 

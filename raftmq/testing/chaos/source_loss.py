@@ -31,7 +31,7 @@ ROUND_TRIP_MS = 80
 STEP_RECORDS = 60
 """How many more records must be copied before the next fault."""
 LIMIT_S = 300.0
-"""The time after which a run that makes no progress fails."""
+"""The time after which a run that has not finished fails."""
 
 Place = tuple[int, int]
 """A partition and an offset."""
@@ -70,7 +70,7 @@ class History:
             "copied records never reached the consumer group": len(copied - self.consumed.keys() - self.consumed_after),
             "copied messages never reached the queue group": len(copied - self.worked - self.worked_after),
             "groups started over instead of resuming": (self.consumed_after >= copied) + (self.worked_after >= copied),
-            "partitions do not continue at the end of the copy": sum(
+            "partitions did not continue from the last mirrored offset": sum(
                 self.written_after[partition] != end for partition, end in self.copied_ends.items()
             ),
         }

@@ -73,7 +73,7 @@ async def start_cluster(
         except Exception as error:
             if left == 1 or asyncio.get_running_loop().time() > gives_up:
                 raise
-            view.note(f"once more, on other ports: {error}")
+            view.note(f"retrying the cluster start on other ports: {error}")
     raise AssertionError("the last attempt returns or raises")
 
 

@@ -122,7 +122,7 @@ def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
     if "role_proof" in fault:
         missed = RoleProof.model_validate(fault["role_proof"]).why_missed()
     else:
-        missed = f"no record shows that the target had the role '{fault['role']}'"
+        missed = f"there is no evidence that the target had the role '{fault['role']}'"
     return fault | {"fired": False, "error": missed} if missed else fault
 
 
@@ -155,7 +155,8 @@ def _shows_nothing(
     experiment: Experiment, judged: Sequence[PropertyResult], figures: dict[str, Any], faults: Sequence[dict[str, Any]]
 ) -> list[str]:
     reasons = [
-        f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: {fault.get('error') or 'nothing shows it'}"
+        f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: "
+        f"{fault.get('error') or 'it had no measurable effect'}"
         for fault in _invalidating_misses(faults, experiment.minimum.repeats_fired)
     ]
     minimum = experiment.minimum
@@ -167,7 +168,7 @@ def _shows_nothing(
         ("faults fired", fired, minimum.faults),
     ):
         if count < least:
-            reasons.append(f"only {count} {what}, at least {least} are needed to show anything")
+            reasons.append(f"only {count} {what}; a valid run needs at least {least}")
     if unseen := [property_.name for property_ in judged if property_.wanted and not property_.examined]:
         reasons.append(f"there was nothing to examine for {', '.join(unseen)}")
     return reasons

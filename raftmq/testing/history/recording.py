@@ -218,7 +218,7 @@ def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
 
 
 def _no_event(path: Path, number: int, error: Exception) -> ValueError:
-    return ValueError(f"{path}, line {number} is no event: {error!r}")
+    return ValueError(f"{path}, line {number} is not a valid event: {error!r}")
 
 
 def of(lines: Sequence[Mapping[str, Any]]) -> History:

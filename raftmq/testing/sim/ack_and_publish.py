@@ -191,7 +191,9 @@ class ResultPublisher:
         """Handle a call that published nothing, because other messages had used some of its deduplication keys."""
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
-            assert send.answer is not Answer.OK, f"{send}, and now the answer is that others did the work"
+            assert send.answer is not Answer.OK, (
+                f"{send} was acknowledged, but a retry reports that other messages had used its deduplication keys"
+            )
             if not attempt.in_doubt:
                 send.answer, send.reason = Answer.FAILED, "done before"
         for position, settlement in enumerate(settlements):

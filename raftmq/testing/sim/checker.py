@@ -88,7 +88,7 @@ class Checker:
         for addressed in frame.messages:
             message = addressed.message
             counts = isinstance(message, AppendReply) or (isinstance(message, VoteReply) and message.granted)
-            assert not counts, f"{process.name}, whose disk was put back from an older copy, says {message}"
+            assert not counts, f"{process.name} sent {message} although its disk was rolled back to an older copy"
 
     def ended(self, operation: Operation) -> None:
         for invariant in self._asked["ended"]:

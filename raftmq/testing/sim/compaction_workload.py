@@ -177,7 +177,9 @@ class CompactionWorkload:
 
         async def read() -> None:
             wholes = [await self._whole(channel) for channel in self._cluster.channels()]
-            assert all(whole == wholes[0] for whole in wholes), f"K2 equal bases: nodes give {wholes}"
+            assert all(whole == wholes[0] for whole in wholes), (
+                f"K2 equal bases: the nodes return different records: {wholes}"
+            )
             async with client, client.table(PRICES) as table:
                 self._oracle.table = dict(table)
 

@@ -40,9 +40,9 @@ class Life:
     by_batches: bool = False
 
     def __str__(self) -> str:
-        nap = f", stopped at {self.nap[0] / 1e6:.3f} s for {self.nap[1] / 1e6:.3f} s" if self.nap[1] else ""
-        late = f", commits {self.oversleeps / 1e6:.3f} s after it was last heard of" if self.oversleeps else ""
-        return f"{self.at / 1e6:.3f} s: a member comes, to {self.end} after {self.length / 1e6:.3f} s{nap}{late}"
+        nap = f", paused at {self.nap[0] / 1e6:.3f} s for {self.nap[1] / 1e6:.3f} s" if self.nap[1] else ""
+        late = f", commits {self.oversleeps / 1e6:.3f} s after its last heartbeat" if self.oversleeps else ""
+        return f"{self.at / 1e6:.3f} s: a member joins, to {self.end} after {self.length / 1e6:.3f} s{nap}{late}"
 
 
 @frozen

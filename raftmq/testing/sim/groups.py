@@ -382,7 +382,7 @@ class Memberships:
             return
         first = Member(self, Life(0, 0, "leave"), "g-first")
         visited = self.cluster.spawn(first.process, first.visit())
-        self.cluster.expect(limit, visited.done, "the first member of a group came to no end")
+        self.cluster.expect(limit, visited.done, "the first member of the consumer group did not finish")
 
     def start(self) -> None:
         for number, life in enumerate(self.plan.lives):
@@ -443,7 +443,7 @@ class Memberships:
 
     def end(self, limit: int) -> None:
         """Wait for the group to recover, then let all members leave. Each step may take `limit` microseconds."""
-        self.cluster.expect_well(limit, self.unwell, "the group is not well")
+        self.cluster.expect_well(limit, self.unwell, "the consumer group did not recover")
         for member in self.members:
             if member.is_alive:
                 member.process.post(member.leave)
@@ -453,7 +453,7 @@ class Memberships:
         self.cluster.expect(
             limit,
             lambda: asking.done() and not any(member.is_alive for member in self.members),
-            "members came to no end",
+            "the consumer group's members did not finish",
         )
 
     # -- questions ---------------------------------------------------------------------------------------------------
@@ -492,7 +492,7 @@ class Memberships:
             if member.is_alive and member.consumer is not None
         }
         if unknown := sorted(group.members.keys() - living.keys()):
-            return f"{unknown} are members, and do not live"
+            return f"{unknown} are still members, but their processes are not running"
         image = assemblies[0].controller.image
         for key in self.partitions:
             topic = image.topics[key.topic]
@@ -500,12 +500,12 @@ class Memberships:
             owner = group.owners.get(position)
             reads = sorted(name for name, consumer in living.items() if tuple(key) in consumer.assignment)
             if owner is None or reads != [owner.member_id]:
-                return f"{key} is owned by {owner}, and read by {reads}"
+                return f"{key} is assigned to {owner}, but is read by {reads}"
             at = topic.partitions[key.number].group
             ends = [
                 each.replicas.groups[at].machine.next_offset for each in assemblies if each.local_partitions.leads(at)
             ]
             known = group.offsets.get(position)
             if len(ends) != 1 or known is None or known.position.offset != ends[0]:
-                return f"{key}: {known} is committed, of {ends}"
+                return f"{key}: the committed offset is {known}, but the leaders' end offsets are {ends}"
         return ""

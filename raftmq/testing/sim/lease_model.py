@@ -81,9 +81,12 @@ class HeldLeases:
     def _granted(self, answer: Granted, tick: int, lease_ms: int) -> None:
         for offset in answer.offsets:
             if (held := self._holder(offset, tick)) is not None:
-                self.wrong.append(f"offset {offset}: granted in lease {answer.lease} at tick {tick}, during {held}")
+                self.wrong.append(
+                    f"offset {offset}: delivered under lease {answer.lease} at tick {tick}, while still held under "
+                    f"{held}"
+                )
             if offset in self._acked:
-                self.wrong.append(f"offset {offset}: granted in lease {answer.lease}, and acknowledged before")
+                self.wrong.append(f"offset {offset}: delivered under lease {answer.lease} after it was acknowledged")
             self._held[offset] = _HeldLease(answer.lease, tick + lease_ms, len(answer.offsets) == 1)
             if answer.attempt(offset) == 1:
                 self._first_ms[offset] = answer.wall_ms
@@ -93,7 +96,10 @@ class HeldLeases:
     def _retimed(self, op: Retime, offset: int, status: Status, tick: int) -> None:
         held = self._holder(offset, tick)
         if (held is not None and held.lease == op.lease) != (status is Status.OK):
-            self.wrong.append(f"offset {offset}: {status.name} for another end of lease {op.lease} at {tick}: {held}")
+            self.wrong.append(
+                f"offset {offset}: changing the deadline of lease {op.lease} at tick {tick} returned {status.name}, "
+                f"but the model has {held}"
+            )
         elif held is not None and status is Status.OK:
             deadline = tick + op.lease_ms
             change = "ended at once" if not op.lease_ms else "shortened" if deadline < held.deadline else "prolonged"
@@ -116,5 +122,6 @@ class HeldLeases:
             is_right = status is Status.LEASE_EXPIRED if may_be_late else not is_taken
         if not is_right:
             self.wrong.append(
-                f"offset {offset}: {status.name} for {op.kind.name} of lease {op.lease} at {tick}: {held}"
+                f"offset {offset}: {op.kind.name} under lease {op.lease} at tick {tick} returned {status.name}, but "
+                f"the model has {held}"
             )

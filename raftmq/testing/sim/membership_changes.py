@@ -67,7 +67,7 @@ class Members:
             self._cluster.checker.states["nodes added"] = 1
         if running := image.running():
             waits = operations.waits(operations.get(running[0].id))
-            return f"operation {running[0].id} ({running[0].kind.name}) is not over: {waits}"
+            return f"operation {running[0].id} ({running[0].kind.name}) has not finished: {waits}"
         if leaving := sorted(node for node, known in image.nodes.items() if known.leaving):
             return f"node {leaving[0]} is drained"
         if self._going is not None:
@@ -86,7 +86,7 @@ class Members:
         if image is None or not image.groups:
             return False
         found = image.partition(sorted(image.groups)[step.picks[0] % len(image.groups)])
-        assert found is not None, "an index of what is there"
+        assert found is not None, "every group belongs to a partition"
         topic, partition = found
         held = [replica.node for replica in partition.replicas]
         free = sorted(set(image.nodes) - set(held))

@@ -151,9 +151,8 @@ def draw(seed: int) -> Plan:
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
     operators = Random(f"operators {seed}")
     has_operators = operators.random() < (0.3 if is_long else 0.1)
-    grows = (
-        operators.random() < 0.4
-    )  # a node joins later, so the cluster may start with only as many nodes as a topic has replicas
+    # If a node joins later, the cluster may start with only as many nodes as a topic has replicas.
+    grows = operators.random() < 0.4
     if has_operators:
         nodes = max(nodes, 3 if grows else 4)
     conditions = _weather(rng)

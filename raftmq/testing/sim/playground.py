@@ -155,12 +155,12 @@ class Cluster:
     def pause(self, node: int) -> None:
         """Pause a node as SIGSTOP would, until ``resume`` is called."""
         process = self._cluster.nodes[node].process
-        assert process is not None, f"node {node} does not run"
+        assert process is not None, f"node {node} is not running"
         process.pause()
         self._cluster.network.stopped(process)
 
     def resume(self, node: int) -> None:
         """Resume a paused node as SIGCONT would."""
         process = self._cluster.nodes[node].process
-        assert process is not None, f"node {node} does not run"
+        assert process is not None, f"node {node} is not running"
         process.resume()

@@ -145,7 +145,7 @@ class Group:
     first_granted: dict[int, int] = field(default_factory=dict)
     """The wall time of each message's first delivery, unless it had been redriven by then."""
     closed_at: dict[int, int] = field(default_factory=dict)
-    """The wall time at which each message was last acknowledged or parked."""
+    """The wall time at which each message last left the group's unfinished messages. Parked ones remain there."""
     expired_at: dict[int, int] = field(default_factory=dict)
     """The wall time at which each message was last parked as expired."""
     exhausted: dict[tuple[int, Life], int] = field(default_factory=dict)
@@ -341,7 +341,7 @@ def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[in
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
         if max(truth.scheduled.get(offset, 0), group.due.get(offset, 0)) > entry.wall_ms:
-            group.lost[offset] = "it was trimmed before its time had come"
+            group.lost[offset] = "retention deleted it before its delivery time"
 
 
 def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
@@ -383,7 +383,7 @@ def _note(
             group.cancelled.add(op.offset)
             truth.counts["messages cancelled"] += 1
             if group.due.get(op.offset, 0) <= entry.wall_ms:
-                group.lost[op.offset] = "it was cancelled when its time had come"
+                group.lost[op.offset] = "it was cancelled although its delivery time had passed"
         case Done() if isinstance(op, Routed):
             for offset in op.offsets:
                 _note_letter(truth, group, state, entry.term, offset, op)

@@ -153,9 +153,9 @@ class QueueWorkers:
                 if group is None:
                     return f"{where}: the partition does not know the group"
                 if group.frontier != machine.next_offset:
-                    return f"{where}: known up to {group.frontier} of {machine.next_offset}"
+                    return f"{where}: the group has read up to offset {group.frontier} of {machine.next_offset}"
                 if left := unfinished(group, now_wall):
-                    return f"{where}: offsets {left[:10]} of {len(left)} are not done"
+                    return f"{where}: {len(left)} messages are not done, including offsets {left[:10]}"
                 if plan.settings.has_dead_letters and (waiting := group.parked.unrouted(0, 10)):
                     return f"{where}: dead letters {waiting} are not copied"
         return ""
@@ -169,7 +169,7 @@ class QueueWorkers:
         self._cluster.expect(
             20_000_000,
             lambda: all(working.done() or not process.is_alive for process, _, _, working in self._workers),
-            "workers did not come to an end",
+            "the workers did not finish",
         )
 
     def rest(self) -> None:

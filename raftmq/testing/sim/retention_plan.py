@@ -101,11 +101,15 @@ class History:
         Raises AssertionError if they differ from the committed ones.
         """
         start = replica.row.raft_start
-        assert start <= len(self.chains), f"group {replica.id} begins at {start}, {len(self.chains) - 1} were committed"
+        assert start <= len(self.chains), (
+            f"the log of group {replica.id} begins at index {start}, but only {len(self.chains) - 1} entries were "
+            "committed"
+        )
         chains, terms = self.chains[:start], self.terms[:start]
         anchor = replica.row.anchor
         assert (chains[-1], terms[-1]) == (anchor.chain, anchor.term), (
-            f"group {replica.id} on {replica.me} begins at {start} after another entry than was committed"
+            f"the log of group {replica.id} on {replica.me} begins at index {start}, after an entry that differs from "
+            "the committed one"
         )
         return chains, terms
 
@@ -275,15 +279,15 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
             records = entry.next_offset - low
             size = sum(replica.stored_bytes for replica in behind if replica.base_offset >= low)
             if plan.max_records and records > factor * plan.max_records:
-                return f"entry {entry.index} makes it {records} records deep, {plan.max_records} are allowed"
+                return f"entry {entry.index} raises the backlog to {records} records; the limit is {plan.max_records}"
             if plan.max_bytes and size > factor * plan.max_bytes:
-                return f"entry {entry.index} makes it {size} bytes deep, {plan.max_bytes} are allowed"
+                return f"entry {entry.index} raises the backlog to {size} bytes; the limit is {plan.max_bytes}"
         lows.append(max(machine.log_start_offset, _lowest(machine)))
     return ""
 
 
 def _lowest(machine: PartitionMachine) -> int:
-    """Return the lowest offset that any queue group still has to process, or 0 if there is no group."""
+    """Return the lowest unfinished offset of any queue group, ignoring parked messages, or 0 without groups."""
     groups = machine.queues.groups.values()
     return min(
         (next((at for at in group.open if at not in group.parked.offsets), group.frontier) for group in groups),

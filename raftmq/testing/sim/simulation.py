@@ -267,7 +267,7 @@ class Simulation:
         for process, asking in self._asking:
             process.post(asking.cancel)  # a consumer waits for records until it is stopped
         longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
-        cluster.expect(longest, lambda: all(task.done() for task in self._running), "clients did not come to an end")
+        cluster.expect(longest, lambda: all(task.done() for task in self._running), "the clients did not finish")
         self._rewrite()
         cluster.expect_well(limit, self._unwell, "not well after the last write")
         if self.memberships is not None:
@@ -286,11 +286,11 @@ class Simulation:
         for number, node in self.cluster.nodes.items():
             node_core = node.node_core
             if node_core is None:
-                return f"node {number} does not run"
+                return f"node {number} is not running"
             image = node_core.controller.image
             versions.add(image.version)
             if sorted(image.nodes) != list(self.cluster.nodes) or any(n.fenced for n in image.nodes.values()):
-                return f"node {number} knows of a node that is fenced, or does not know one"
+                return f"the metadata of node {number} has a fenced node or the wrong set of nodes"
             groups |= set(image.groups)
             for group_id, replica in node_core.replicas.groups.items():
                 raft = replica.node
@@ -309,7 +309,7 @@ class Simulation:
         if unwell := self.members.unwell():
             return unwell
         if len(versions) > 1:
-            return f"nodes have metadata of versions {sorted(versions)}"
+            return f"the nodes have different metadata versions: {sorted(versions)}"
         missing = sorted(groups - leaders.keys())
         return f"groups {missing} have no leader" if missing else ""
 
@@ -352,7 +352,7 @@ class Simulation:
             node_core.keep_everything()  # the final read is checked as a whole
         self.workforce.rest()
         cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be in progress
-        cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
+        cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read did not finish")
         if self.transacting is not None:
             final.read.update(self.transacting.read(60_000_000))
         if self.compacting is not None:

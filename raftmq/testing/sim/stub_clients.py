@@ -147,7 +147,9 @@ class _NamedSender:
         for send, place in zip(sends, answer.receipt.places, strict=True):
             self._task.oracle.counts["records left out for their ids"] += place.duplicate
             if send.answer is Answer.OK:
-                assert place.offset == send.offset, f"{send}, then at offset {place.offset}"
+                assert place.offset == send.offset, (
+                    f"{send} was acknowledged again at a different offset, {place.offset}"
+                )
             elif place.duplicate and len(sends) > 1:
                 await self._call(channel, [send])  # only this call reveals the original's log entry
             else:

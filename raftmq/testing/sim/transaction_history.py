@@ -46,7 +46,10 @@ class TransactionHistory:
     def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
         """Record that `user` received this producer id and epoch, which no other process may receive."""
         first = self._users.setdefault((producer_id, epoch), user)
-        assert first == user, f"T2 one user: {name}: {user} is to be producer {producer_id}/{epoch}, as {first} is"
+        assert first == user, (
+            f"T2 one user: {name}: {user} got the producer id and epoch {producer_id}/{epoch}, which {first} already "
+            "has"
+        )
 
     def taking_over(self, name: str) -> Claim:
         """Record that a process starts to take over the id `name`."""
@@ -70,7 +73,7 @@ class TransactionHistory:
         """
         others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
         assert others or claim.may_come_again, (
-            f"T3 fencing: {user} is fenced, and nobody else has used {claim.id} since {claim.invoked}: {why}"
+            f"T3 fencing: {user} is fenced, but no other producer has used {claim.id} since {claim.invoked}: {why}"
         )
 
     def begins(self, name: str, producer_id: int, epoch: int) -> Unit:
@@ -91,7 +94,8 @@ class TransactionHistory:
         producer_id, epoch = unit.producer
         newer, since = self._taken_over.get(producer_id, (0, 0))
         assert epoch >= newer or send.invoked < since or receipt.duplicate, (
-            f"T3 fencing: {unit.name} writes {send.value!r} to {send.partition}, {newer} is the epoch of another user"
+            f"T3 fencing: {unit.name} wrote {send.value!r} to {send.partition} after another producer took over with "
+            f"epoch {newer}"
         )
         unit.sends[place] = send, receipt
 

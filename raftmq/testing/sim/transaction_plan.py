@@ -44,10 +44,11 @@ class UserLife:
     """Whether it takes the id over again after being fenced."""
 
     def __str__(self) -> str:
-        nap = f", stopped at {self.nap[0] / 1e6:.3f} s for {self.nap[1] / 1e6:.3f} s" if self.nap[1] else ""
+        nap = f", paused at {self.nap[0] / 1e6:.3f} s for {self.nap[1] / 1e6:.3f} s" if self.nap[1] else ""
         how = " keeping its epoch" * self.keeps_epoch + " fighting" * self.fights
         return (
-            f"{self.at / 1e6:.3f} s: a user of {self.id} comes{how}, to {self.end} after {self.length / 1e6:.3f} s{nap}"
+            f"{self.at / 1e6:.3f} s: a producer with id {self.id} starts{how}, to {self.end} after "
+            f"{self.length / 1e6:.3f} s{nap}"
         )
 
 

@@ -112,13 +112,15 @@ class TransactionWorkload:
         Raises RecoveryTimeout if either step takes more than `limit` microseconds.
         """
         expect = self.cluster.expect
-        expect(limit, lambda: not any(user.is_alive for user in self._users), "users of transactions came to no end")
+        expect(
+            limit, lambda: not any(user.is_alive for user in self._users), "the transactional producers did not finish"
+        )
         self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
         self._visit("u-last", sorted({life.id for life in self.plan.lives}), limit)
         self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
         for process, task, _ in self._reading:
             process.post(task.end)
-        expect(limit, lambda: all(reading.done() for *_, reading in self._reading), "readers came to no end")
+        expect(limit, lambda: all(reading.done() for *_, reading in self._reading), "the readers did not finish")
 
     def _visit(self, name: str, ids: list[str], limit: int) -> None:
         visits = []
@@ -138,11 +140,14 @@ class TransactionWorkload:
                 replica = node_core.replicas.group(group)
                 machine = None if replica is None else replica.machine
                 if isinstance(machine, PartitionMachine) and machine.last_stable_offset < machine.next_offset:
-                    return f"group {group}: readers end at {machine.last_stable_offset} of {machine.next_offset}"
+                    return (
+                        f"group {group}: the last stable offset is {machine.last_stable_offset}, but the end offset is "
+                        f"{machine.next_offset}"
+                    )
                 if isinstance(machine, PartitionMachine) and any(state.transaction for _, state in machine.producers):
-                    return f"group {group}: messages are reserved"
+                    return f"group {group}: an open transaction still holds messages"
                 if isinstance(machine, GroupsMachine) and any(one.pending for one in machine.groups.values()):
-                    return f"group {group}: offsets are in doubt"
+                    return f"group {group}: transactional offset commits are still pending"
                 if isinstance(machine, TransactionsMachine) and machine.unsettled:
                     return f"group {group}: {machine.transactions}"
         return ""
@@ -161,10 +166,10 @@ class TransactionWorkload:
                     records = await self._until_read(channels[number % len(channels)], partition, way)
                     first = found.setdefault(partition, records)
                     same = [record[:2] for record in records] == [record[:2] for record in first]
-                    assert same, f"{partition}: {way} gives {records}, others {first}"
+                    assert same, f"{partition}: reading with {way} returns {records}, but other reads return {first}"
 
         reading = self.cluster.spawn(process, read())
-        self.cluster.expect(limit, reading.done, "the last reading of transactions does not end")
+        self.cluster.expect(limit, reading.done, "the final read of the transactions did not finish")
         return {
             partition: [(record[0], record[1], record[2]) for record in records] for partition, records in found.items()
         }

@@ -67,9 +67,9 @@ async def test_it_is_invalid_with_its_reason_and_a_report(broken: None, tmp_path
     folder = tmp_path / "run"
     verdict = await run(folder)
     assert verdict.level is Level.INVALID
-    assert verdict.reasons == ("the run broke off: NotReady: no controller",)
+    assert verdict.reasons == ("the run was aborted: NotReady: no controller",)
     assert json.loads((folder / VERDICT_FILE).read_text())["level"] == "INVALID"
-    assert "the run broke off: NotReady: no controller" in (folder / REPORT_FILE).read_text()
+    assert "the run was aborted: NotReady: no controller" in (folder / REPORT_FILE).read_text()
     assert (folder / FAULTS_FILE).read_text() == ""
     again, _ = judge_folder(folder)
     assert again == verdict
@@ -102,7 +102,7 @@ async def test_what_cannot_be_taken_down_is_told(broken: None, monkeypatch: pyte
     monkeypatch.setattr(engine, "_mount_disks", mount)
     verdict = await run(tmp_path / "run")
     assert verdict.level is Level.INVALID
-    assert verdict.reasons[1].startswith("the run could not be ended: FileNotFoundError")
+    assert verdict.reasons[1].startswith("cleanup after the run failed: FileNotFoundError")
 
 
 async def test_a_history_that_cannot_be_judged_is_told(
@@ -114,7 +114,7 @@ async def test_a_history_that_cannot_be_judged_is_told(
     monkeypatch.setattr(engine, "judge", wrong)
     verdict = await run(tmp_path / "run")
     assert verdict.level is Level.INVALID
-    assert verdict.reasons == ("the history cannot be judged: ZeroDivisionError: a check with a bug",)
+    assert verdict.reasons == ("the history could not be checked: ZeroDivisionError: a check with a bug",)
 
 
 def test_the_command_ends_with_exit_code_5_and_leaves_a_report(broken: None, tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_the_command_ends_with_exit_code_5_and_leaves_a_report(broken: None, tmp
     file.write_text("name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n")
     done = CliRunner().invoke(build(), ["chaos", "run", str(file), "--directory", str(tmp_path / "run")])
     assert done.exit_code == 5, done.output
-    assert "the run broke off: NotReady: no controller" in done.output
+    assert "the run was aborted: NotReady: no controller" in done.output
     assert (tmp_path / "run" / REPORT_FILE).exists()
 
 

@@ -168,7 +168,7 @@ def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
 def test_a_role_without_a_proof_is_invalid() -> None:
     found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
-    assert "no record shows that the target had the role 'leader'" in found.reasons[0]
+    assert "there is no evidence that the target had the role 'leader'" in found.reasons[0]
 
 
 async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

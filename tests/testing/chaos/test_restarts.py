@@ -103,7 +103,7 @@ async def test_nothing_to_hand_over_is_none(tmp_path: Path) -> None:
 async def test_a_node_that_fails_while_it_stops_does_what_it_must_not(tmp_path: Path) -> None:
     fired, violation = await restarted(tmp_path, status=3)
     assert not fired
-    assert violation == "node 1 ended with status 3, node 2 ended with status 3, node 3 ended with status 3"
+    assert violation == "node 1 exited with status 3, node 2 exited with status 3, node 3 exited with status 3"
 
 
 def command_of(launcher: Launcher, node: int) -> str:

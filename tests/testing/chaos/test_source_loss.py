@@ -34,7 +34,7 @@ GOOD = History(
         ({"consumed_after": set()}, "consumer group"),
         ({"worked_after": {(0, 3)}}, "queue group"),
         ({"worked_after": set(COPIED)}, "started over"),
-        ({"written_after": {0: 5}}, "do not continue"),
+        ({"written_after": {0: 5}}, "did not continue"),
     ],
 )
 def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> None:

@@ -55,7 +55,7 @@ def test_acknowledged_records_may_go_only_where_the_topic_has_a_limit() -> None:
 def test_a_fault_that_did_not_fire_makes_it_invalid() -> None:
     found = verdict(*good(), fired=False)
     assert found.level is Level.INVALID
-    assert found.reasons[0] == "kill node 1, at 0.1 s, did not fire: nothing shows it"
+    assert found.reasons[0] == "kill node 1, at 0.1 s, did not fire: it had no measurable effect"
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_too_few_operations_make_it_invalid() -> None:
         [],
     )
     assert found.level is Level.INVALID
-    assert found.reasons == ("only 4 records acknowledged, at least 5 are needed to show anything",)
+    assert found.reasons == ("only 4 records acknowledged; a valid run needs at least 5",)
 
 
 def test_a_property_without_anything_to_examine_makes_it_invalid() -> None:

@@ -10,7 +10,7 @@ from tests.testing.history.events import fault, final, machine, metadata, observ
 
 def test_l4_a_consumer_is_never_given_the_end() -> None:
     found = run("delivered", poll(0, 10, 11, t=5), final(10, 11, 12))
-    assert found.violations == ["records/0: c was never given 1 of the records at offsets 2 to 2; the log ends at 3"]
+    assert found.violations == ["records/0: c never received 1 of the records at offsets 2 to 2; the log ends at 3"]
 
 
 def test_l4_sessions_of_one_consumer_count_together() -> None:
@@ -31,7 +31,7 @@ def test_l13_a_read_below_the_start_is_refused(told: str, violations: int) -> No
 
 def test_c1_metadata_of_one_process_gets_older() -> None:
     found = run("metadata-versions", metadata(1, 5, version=7), metadata(1, 6, version=6))
-    assert found.violations == ["node 1 served metadata 6 at 0.000 s, after 7"]
+    assert found.violations == ["node 1 served metadata version 6 at 0.000 s, after version 7"]
 
 
 def test_c1_a_process_that_starts_may_have_to_catch_up() -> None:
@@ -46,7 +46,9 @@ def test_c1_one_version_says_two_things() -> None:
 
 def test_c1_in_the_end_versions_differ() -> None:
     found = run("metadata-versions", metadata(1, 5, last=True), metadata(2, 6, version=6, last=True))
-    assert found.violations == ["in the end nodes serve different metadata: node 1 5, node 2 6"]
+    assert found.violations == [
+        "the nodes serve different metadata versions at the end of the run: node 1 has 5, node 2 has 6"
+    ]
 
 
 def test_c3_assigned_to_one_node_twice() -> None:
@@ -68,7 +70,7 @@ def test_c3_more_than_asked_for_only_on_the_way() -> None:
 
 def test_c6_two_processes_are_one_start_of_a_node() -> None:
     found = run("incarnations", metadata(1, 5, pid=7), metadata(1, 6, pid=8))
-    assert found.violations == ["processes 7 and 8 both served as start 1 of node 1, the latter at 0.000 s"]
+    assert found.violations == ["processes 7 and 8 both served with boot count 1 as node 1, the latter at 0.000 s"]
 
 
 def test_c6_the_count_of_starts_goes_back() -> None:
@@ -78,7 +80,7 @@ def test_c6_the_count_of_starts_goes_back() -> None:
 def test_threads_pile_up() -> None:
     assert run("resources", resources(1, 5), resources(1, 900, threads=53)).violations == []
     found = run("resources", resources(1, 5), resources(1, 900, threads=54))
-    assert found.violations == ["node 1: threads 20 before the faults, 54 after them"]
+    assert found.violations == ["node 1: threads grew from 20 before the faults to 54 after them"]
 
 
 def test_one_reading_shows_nothing() -> None:
@@ -145,4 +147,4 @@ def test_liveness_latency_stays_up(took_ms: int, until_s: int, stall: int, judge
     leads = [observe(1, t * SECOND, term=1) for t in range(until_s)]
     found = run("liveness", fault(6 * SECOND, 8 * SECOND), *sends, *stalls, *leads)
     assert (found.examined - 2, found.count, len(found.unclear)) == judged
-    assert all("99th percentile" in said for said in (*found.violations, *found.unclear))
+    assert all("p99 latency" in said for said in (*found.violations, *found.unclear))

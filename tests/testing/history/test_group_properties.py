@@ -28,7 +28,9 @@ def test_a_good_history_is_accepted(name: str) -> None:
 
 def test_o1_an_offset_that_nobody_committed() -> None:
     found = run("group-offsets", commit(1, "a", 1, 2, t=1, until=2), ask(2, 3, t=3, until=4))
-    assert found.violations == ["readers, records/0: asked at 0.000 s, told 3, which no commit wrote"]
+    assert found.violations == [
+        "readers, records/0: a read of the committed offset at 0.000 s returned 3, which was never committed"
+    ]
 
 
 def test_o1_a_commit_that_was_refused_is_told() -> None:
@@ -56,7 +58,10 @@ def test_o1_of_two_commits_at_a_time_the_higher_one_stays() -> None:
 
 def test_o1_a_commit_is_forgotten() -> None:
     found = run("group-offsets", commit(1, "a", 1, 2, t=1, until=2), ask(2, None, t=3, until=4))
-    assert found.violations == ["readers, records/0: asked at 0.000 s, told nothing, though 2 was committed before"]
+    assert found.violations == [
+        "readers, records/0: a read of the committed offset at 0.000 s returned nothing, although offset 2 had been "
+        "committed"
+    ]
 
 
 def test_o1_a_commit_that_comes_later_is_told() -> None:
@@ -93,7 +98,7 @@ def test_o3_a_zombie_commits() -> None:
 def test_o3_an_older_epoch_after_a_newer_one() -> None:
     parts = owns("a", 1, t=1), commit(1, "b", 2, 5, t=2, until=3), commit(2, "a", 1, 6, t=4, until=5)
     found = run("group-fencing", *parts)
-    assert any("under epoch 1" in violation for violation in found.violations)
+    assert any("in epoch 1" in violation for violation in found.violations)
 
 
 def test_o4_two_owners_under_one_epoch() -> None:
@@ -121,7 +126,7 @@ def test_o4_somebody_reads_who_was_never_told_to() -> None:
 def test_o5_a_record_that_nobody_was_given_is_committed() -> None:
     found = run("group-delivered", given("a", 0, 2, t=1), commit(1, "a", 1, 3, t=2, until=3))
     assert found.violations == [
-        "readers, records/0: a commits 3 at 0.000 s, and offset 2 was not processed",
+        "readers, records/0: a requested a commit of offset 3 at 0.000 s, but offset 2 was not processed",
     ]
 
 

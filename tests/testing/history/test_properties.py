@@ -50,7 +50,7 @@ def test_it_says_what_it_holds_a_history_to(name: str) -> None:
 
 def test_l1_two_producers_told_one_offset() -> None:
     found = run("offset-agreement", send(1, 10, t=1, until=2, offset=0), send(2, 11, t=3, until=4, offset=0))
-    assert found.violations == ["records/0 offset 0: value 11 was acknowledged there, but value 10 lies there"]
+    assert found.violations == ["records/0 offset 0: value 11 was acknowledged at this offset, but it holds value 10"]
 
 
 def test_l1_a_consumer_is_given_another_record_than_the_log_has() -> None:
@@ -59,13 +59,13 @@ def test_l1_a_consumer_is_given_another_record_than_the_log_has() -> None:
 
 def test_l2_one_value_at_two_offsets() -> None:
     found = run("no-duplicate", send(1, 10, t=1, until=2, offset=0), final(10, 10))
-    assert found.violations == ["value 10 is at records/0 offset 0 and at records/0 1"]
+    assert found.violations == ["value 10 is stored twice: at records/0 offset 0 and at records/0 offset 1"]
 
 
 def test_l3_an_acknowledged_record_is_gone() -> None:
     found = run("no-lost-write", send(1, 10, t=1, until=2, offset=0), final())
     assert found.violations == [
-        "records/0: value 10 was acknowledged at 0.000 s at offset 0; there is nothing now",
+        "records/0: value 10 was acknowledged at 0.000 s at offset 0, which now holds nothing",
     ]
 
 
@@ -167,7 +167,7 @@ def test_l8_an_offset_comes_again(second: int) -> None:
 def test_l8_a_record_is_passed_over() -> None:
     found = run("poll-order", poll(0, 10, t=1), poll(2, 12, t=2), final(10, 11, 12))
     assert found.count == 1
-    assert found.violations[0].endswith("was given offset 2 after 0, and never 1")
+    assert found.violations[0].endswith("received offset 2 after offset 0, skipping offset 1")
 
 
 def test_l8_another_session_may_begin_anywhere() -> None:
@@ -177,7 +177,7 @@ def test_l8_another_session_may_begin_anywhere() -> None:
 def test_l9_a_record_that_was_read_disappears() -> None:
     found = run("no-dirty-read", poll(0, 10, 11, t=1_500_000), final(10))
     assert found.violations == [
-        "records/0 offset 1: value 11 was given to a consumer at 1.500 s; there is nothing now",
+        "records/0 offset 1: value 11 was delivered to a consumer at 1.500 s, but the offset now holds nothing",
     ]
 
 
@@ -240,7 +240,7 @@ def test_l13_the_start_passes_the_end() -> None:
 def test_l13_a_log_that_keeps_everything_has_a_start() -> None:
     found = run("log-start", latest(1, 9, t=1, until=2, start=5))
     assert found.violations == [
-        "records/0: asked at 0.000 s, the log was said to start at 5, though nothing may be removed"
+        "records/0: a request at 0.000 s returned the log start offset 5, although the topic has no retention limit"
     ]
 
 
@@ -269,7 +269,7 @@ def test_l14_a_replica_gives_other_records_than_the_last_reading() -> None:
     assert run("replicas-equal", final(*log), given(*log)).violations == []
     found = run("replicas-equal", final(*log), given(*log[:120], 999, *log[121:]))
     assert found.violations == [
-        "records/0: node 2 gives other records at offsets 100 to 199 than the last reading",
+        "records/0: node 2 serves records at offsets 100 to 199 that differ from the final read",
     ]
     assert run("replicas-equal", final(*log), given(*log[:200])).count == 2, "too short, and the last fifty are missing"
 

@@ -41,7 +41,10 @@ def test_q1_two_verdicts_on_one_token() -> None:
         "queue-tokens", queue(), deliver(0, 1, t=10), say(2, "release", 0, 1, t=11, until=12),
         say(3, "ack", 0, 1, t=13, until=14),
     )  # fmt: skip
-    assert found.violations == ["workers, records/0 offset 0: of lease 1 release was accepted, and at 0.000 s ack too"]
+    assert found.violations == [
+        "workers, records/0 offset 0: under lease 1, ack was accepted at 0.000 s although release had already been "
+        "accepted"
+    ]
 
 
 def test_q1_a_verdict_when_somebody_else_has_it() -> None:
@@ -76,7 +79,7 @@ def test_q2_what_nobody_knows_may_come_again() -> None:
 def test_q3_a_message_is_gone() -> None:
     found = run("queue-no-vanish", STORED, queue(), final(10), counts(done=1, acked=1))
     assert found.violations == [
-        "workers, records/0 offset 0: value 10 was stored, is not parked, and no worker acknowledged it"
+        "workers, records/0 offset 0: value 10 is lost: it was stored, is not parked, and no worker acknowledged it"
     ]
 
 
@@ -139,7 +142,7 @@ def test_q5_two_have_it() -> None:
     both = deliver(0, 1, t=10), deliver(0, 2, t=109, attempt=2, failures=1, by="w2")
     found = run("queue-leases", queue(), *both)
     assert found.count == 1
-    assert "w1 had it under lease 1" in found.violations[0]
+    assert "w1 held the message under lease 1" in found.violations[0]
 
 
 def test_q5_whoever_has_spoken_does_not_have_it() -> None:
@@ -162,7 +165,9 @@ def test_q5_an_extension_that_is_told_when_it_may_be_over_says_nothing() -> None
 
 def test_q6_a_record_is_in_no_state() -> None:
     found = run("queue-counts", queue(), final(10, 11), counts(done=1, acked=0))
-    assert found.violations[0].startswith("workers, records/0: 2 records, but 1 in all: 1 done, 0 ready")
+    assert found.violations[0].startswith(
+        "workers, records/0: 2 records are stored, but the counts add up to 1: 1 done, 0 ready"
+    )
 
 
 def test_q6_transaction_markers_are_not_messages() -> None:
@@ -248,8 +253,8 @@ AGAIN = deliver(0, 2, t=120, attempt=2, failures=1, by="w2"), say(3, "ack", 0, 2
 def test_q8_a_result_is_published_twice() -> None:
     found = run(ONCE, queue(), *LOST, *AGAIN, final(10, 20, 21), counts(done=1, acked=1))
     assert found.violations == [
-        "workers, records/0 offset 0: its result, value 20 at offset 1 under lease 1, is in the log, and so is another "
-        "one, value 21 at offset 2 under lease 2"
+        "workers, records/0 offset 0: its output record, value 20 at offset 1 under lease 1, is in the log, and so is "
+        "another one, value 21 at offset 2 under lease 2"
     ]
 
 
@@ -271,8 +276,8 @@ def test_q8_a_message_is_done_and_its_result_is_lost(outcome: str) -> None:
     told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome=outcome, results=(20,))
     found = run(ONCE, queue(), *told, final(10), counts(done=1, acked=1))
     assert found.violations == [
-        "workers, records/0 offset 0: it is done, and its result is not in the log: value 20, published under lease 1 "
-        f"at 0.000 s, with outcome {outcome.upper()}"
+        "workers, records/0 offset 0: the message is done, but its output record is not in the log: value 20, "
+        f"published under lease 1 at 0.000 s, with outcome {outcome.upper()}"
     ]
 
 
@@ -289,19 +294,19 @@ def test_q8_what_was_removed_is_not_lost() -> None:
 
 def test_q8_a_result_is_published_and_its_message_is_not_done() -> None:
     found = run(ONCE, queue(), *LOST, final(10, 20), left(0), counts(done=0, acked=0, parked=1))
-    assert found.violations[0].endswith("is in the log, and it is not done, but parked")
+    assert found.violations[0].endswith("is in the log, but the message is parked instead of done")
 
 
 def test_q8_a_result_is_published_and_its_message_is_handed_out_again() -> None:
     found = run(ONCE, queue(), *LOST, AGAIN[0], final(10, 20), counts(done=1, acked=1))
-    assert found.violations[0].endswith("is in the log, and lease 2 was given out, at 0.000 s")
+    assert found.violations[0].endswith("is in the log, but the message was delivered again under lease 2 at 0.000 s")
 
 
 def test_q10_a_record_is_handed_out_before_its_time() -> None:
     record = scheduled(1, 10, t=1, until=2, offset=0, due=5_000_000)
     found = run("queue-schedule", record, queue(), deliver(0, 1, t=4_990_000))
     assert found.violations == [
-        "workers, records/0 offset 0: it was due at 5.000 s, and w1 was given it at 4.990 s, under lease 1"
+        "workers, records/0 offset 0: the message was due at 5.000 s, but w1 received it at 4.990 s, under lease 1"
     ]
     assert violations("queue-schedule", record, queue(), deliver(0, 1, t=5_000_000)) == 0
 

@@ -32,7 +32,7 @@ def test_acknowledgements_that_wait_for_the_end_of_a_fault() -> None:
     found = run("availability", *load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), fault(5 * SECOND, 17 * SECOND),
                 bounds=MOST)  # fmt: skip
     assert found.violations == [
-        "records/0: no acknowledgement from 5.000 s to 17.000 s, within a fault: 12.0 s; 6 s are allowed"
+        "records/0: no acknowledgement from 5.000 s to 17.000 s (12.0 s) during a fault; the limit is 6 s"
     ]
 
 
@@ -67,7 +67,7 @@ def test_acknowledgements_without_a_quorum() -> None:
     parts = (*load(30 * SECOND), fault(5 * SECOND, 13 * SECOND))
     least = Bounds(unavailable_s_min=4)
     assert run("availability", *parts, bounds=least).violations == [
-        "records/0: within faults acknowledgements ceased for 0.0 s at most, not for 4 s"
+        "records/0: the longest outage during the faults lasted 0.0 s, but the experiment expects at least 4 s"
     ]
     silent = load(30 * SECOND, held=(5 * SECOND, 13 * SECOND))
     assert run("availability", *silent, parts[-1], bounds=least).count == 0
@@ -81,7 +81,7 @@ def back_and_forth(until: int) -> list[Events]:
 def test_leadership_goes_back_and_forth() -> None:
     found = run("elections", *back_and_forth(20), fault(5 * SECOND, 10 * SECOND), bounds=Bounds(elections_max=3))
     assert found.violations == [
-        "records/0: 6 elections while faults lasted, at 5.000 s, 6.000 s, 7.000 s, 8.000 s, 9.000 s; 3 are allowed"
+        "records/0: 6 elections during the faults, at 5.000 s, 6.000 s, 7.000 s, 8.000 s, 9.000 s; the limit is 3"
     ]
 
 
@@ -110,7 +110,7 @@ def test_a_machine_that_stalled_proves_nothing(check: str, stall: int, violation
         fault(5 * SECOND, 17 * SECOND), bounds=Bounds(unavailable_s_max=6, elections_max=0),
     )  # fmt: skip
     assert (found.count, len(found.unclear)) == (violations, 1 - violations)
-    assert violations or found.unclear[0].endswith("it was too slow to tell")
+    assert violations or found.unclear[0].endswith("so the result is inconclusive")
 
 
 def test_without_a_bound_nothing_is_promised() -> None:

@@ -38,12 +38,12 @@ def history(outcome: str, *readable: int) -> list[dict[str, Any]]:
     ("outcome", "readable", "problem"),
     [
         ("ok", (1, 2), None),
-        ("ok", (1,), "was committed, and lacks"),
+        ("ok", (1,), "was committed, but"),
         ("fail", (), None),
-        ("fail", (2,), "was not committed, and"),
+        ("fail", (2,), "was not committed, but"),
         ("info", (1, 2, 3), None),
         ("info", (), None),
-        ("info", (2, 3), "can be read, and"),
+        ("info", (2, 3), "can be read, but"),
     ],
 )
 def test_a_transaction_counts_as_a_whole_or_not_at_all(

@@ -94,7 +94,7 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (bugs.never_overdue, crowded, "transactions do not end"),
     (bugs.coordinator_not_asked, crowded, "transactions do not end"),
     (bugs.open_records_read, crowded, "T4"),
-    (bugs.aborted_for_good, crowded, ", others ["),
+    (bugs.aborted_for_good, crowded, ", but other reads return ["),
     (bugs.ends_not_numbered, billing, "L5 no phantom"),
     (bugs.committed_offsets_dropped, billing, "T7"),
     (bugs.aborted_acknowledgements_count, billing, "T7"),

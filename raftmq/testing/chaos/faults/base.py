@@ -156,7 +156,7 @@ class Proxied(Fault[PlanT]):
 
 
 class Mounted(Fault[PlanT]):
-    means = "a file system of the node's own"
+    means = "dedicated file system for the node"
 
     @classmethod
     def available(cls, plan: PlanT, means: Capabilities) -> str:

@@ -33,7 +33,7 @@ class _Subscribed(NamedTuple):
 
 
 class SlowConsumersFault(Fault[SlowConsumers]):
-    """Starts consumers that subscribe without a flow control limit and then stop reading.
+    """Starts consumers that subscribe with unlimited credit and then stop reading.
 
     It uses the generated stubs, because the client library requests only what it consumes. The proof is how far each
     consumer lags behind the end of its partition when the fault ends.
@@ -72,7 +72,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
 
 
 async def _subscribe_and_stall(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
-    """Subscribe to a partition without a flow control limit, read one response, and leave the rest unread."""
+    """Subscribe to a partition with unlimited credit, read one response, and leave the rest unread."""
     call = broker_pb2_grpc.BrokerStub(channel).Subscribe()  # type: ignore[call-arg]
     subscription = broker_pb2.Subscription(topic=TOPIC, partition=partition, offset=0)
     await call.write(broker_pb2.SubscribeRequest(subscription=subscription, records=ALL, bytes=ALL))

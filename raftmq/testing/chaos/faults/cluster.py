@@ -35,7 +35,7 @@ class TwinFault(Fault[Twin]):
     it runs and reports what it is waiting for.
     """
 
-    words = "a twin of {where}"
+    words = "start a duplicate of {where}"
     means = "a second process"
     _process: subprocess.Popen[bytes] | None = None
 
@@ -209,7 +209,7 @@ BEGUN, DONE = "fetching snapshot", "snapshot fetched"
 class OutliveFault(Fault[Outlive]):
     """Disconnects or kills a node until the other nodes have deleted the log entries that it needs to catch up."""
 
-    words = "keep {where} away until its place in the logs is gone ({plan.manner})"
+    words = "keep {where} offline until it needs a snapshot ({plan.manner})"
     _outage: Fault[Cut] | Fault[Kill] | None = None
 
     async def inject(self) -> None:

@@ -24,7 +24,7 @@ class _Death(Fault[Die]):
             "before-write": "before a write",
             "before-sync": "before a sync",
             "after-sync": "after a sync",
-            "in-write": "half way through a write",
+            "in-write": "halfway through a write",
         }[self.plan.where]
         return f"kill {self.where} {where}"
 

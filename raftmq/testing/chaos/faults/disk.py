@@ -217,8 +217,8 @@ def _last_line(log: Path, word: str = "") -> str:
 
 
 HOLD_SECONDS = 30
-"""The time for which syncs of write-ahead logs are blocked before the kill, so that there is unsynced data when the
-power fails.
+"""The delay that is added to syncs of write-ahead logs. It blocks them until the kill, so that there is unsynced data
+when the power fails.
 
 Other syncs are not blocked: a node that waits for the sync of its sync checkpoint, which is due after a moment of
 idleness, would write nothing to its log.
@@ -234,7 +234,7 @@ class UnsyncedLossFault(Shimmed[PowerCut]):
     that cannot be rolled back. Other nodes may have had nothing to write once a majority was waiting for its syncs.
     """
 
-    means = "preloaded library: killed, and bytes that were not synced taken back"
+    means = "preloaded library: kill, then roll back unsynced writes"
     keeps_synced = True
     words = "power cut of {where}"
 
@@ -262,5 +262,5 @@ class UnsyncedLossFault(Shimmed[PowerCut]):
 
     def _table(self, node: NodeId) -> Synced:
         table = self.arena.shims[node].synced
-        assert table is not None, "the engine asks what a fault needs"
+        assert table is not None, "the engine enables sync tracking for faults that need it"
         return table

@@ -39,7 +39,7 @@ class SyncErrorFault(Shimmed[SyncError]):
         self.proof.evidence |= {"syncs_failed": failed, "node_stopped": stopped}
         self.proof.fired = failed > 0
         if failed and not stopped:
-            self.proof.violation = f"node {node} had a failed sync, and went on"
+            self.proof.violation = f"node {node} kept running after a failed disk sync"
 
     async def heal(self) -> None:
         for node in self.targets:
@@ -97,7 +97,7 @@ class ClockJumpFault(_Adjustment[ClockJump]):
 
 
 class ClockRateFault(_Adjustment[ClockRate]):
-    words = "clocks at {plan.rate:g} times their rate on {where}"
+    words = "clock speed {plan.rate:g}x on {where}"
     cell, counter, evidence = shim.CLOCK_RATE_PPM, shim.RATED, "readings_at_this_rate"
 
     @property

@@ -14,7 +14,7 @@ from raftmq.testing.chaos.faults import network
 from raftmq.testing.chaos.faults.base import Layered, PlanT, named
 from raftmq.testing.chaos.node_faults import Count, Order
 
-NOT_BY_MESSAGES = "only a proxy can do this: {why_no_proxies}"
+NOT_BY_MESSAGES = "this fault needs Toxiproxy: {why_no_proxies}"
 
 
 class _Counted(Layered[PlanT]):
@@ -102,7 +102,7 @@ class LateFault(_Counted[Disturb]):
     @property
     def title(self) -> str:
         slow = sorted({node for pair in self._pairs for node in pair})
-        return f"messages {self.plan.attributes.get('latency', 0)} ms late on {named(slow) or self.plan.links}"
+        return f"delay messages by {self.plan.attributes.get('latency', 0)} ms on {named(slow) or self.plan.links}"
 
     async def inject(self) -> None:
         (target,) = self.choose()

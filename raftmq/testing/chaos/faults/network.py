@@ -29,13 +29,13 @@ Direction = tuple[str, Stream]
 
 _TITLES = {
     "isolate": "isolate",
-    "deaf": "deafen",
-    "mute": "mute",
+    "deaf": "block traffic to",
+    "mute": "block traffic from",
     "one-link": "cut one link of",
     "clients": "cut clients from",
-    "halves": "cut off a minority with",
-    "bridge": "leave one bridge between halves, away from",
-    "ring": "leave a ring of links around",
+    "halves": "isolate a minority that includes",
+    "bridge": "partition with one bridge node, which is not",
+    "ring": "ring partition around",
 }
 _MANNERS = {"black-hole": "", "hold": " (held)", "refuse": " (refused)"}
 

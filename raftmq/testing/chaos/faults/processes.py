@@ -109,7 +109,7 @@ class RollingRestartFault(Fault[RollingRestart]):
             for round_ in rounds
         )
         failed = [round_ for round_ in rounds if round_["by_itself"] and round_["status"]]
-        wrong = [f"node {round_['node']} ended with status {round_['status']}" for round_ in failed]
+        wrong = [f"node {round_['node']} exited with status {round_['status']}" for round_ in failed]
         self.proof.violation = ", ".join(wrong)
 
     async def heal(self) -> None:
@@ -178,7 +178,7 @@ class StarveFault(Fault[Starve]):
     @classmethod
     def available(cls, plan: Starve, means: Capabilities) -> str:
         if plan.manner == "hogs" and len(os.sched_getaffinity(0)) < 2:
-            return "with one processor only, hogs would starve all nodes and the experiment itself"
+            return "this machine has only one CPU, so CPU hogs would starve all nodes and the experiment itself"
         return ""
 
     async def inject(self) -> None:

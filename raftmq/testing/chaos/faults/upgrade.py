@@ -43,7 +43,7 @@ class UpgradeFault(Fault[Upgrade]):
             arena.launcher.select_release(node, previous=self.plan.to == "previous")
             rounds.append(await restart_gracefully(arena.processes, node))
             if rounds[-1]["by_itself"] and rounds[-1]["status"]:
-                self.proof.violation = f"node {node} ended with status {rounds[-1]['status']}"
+                self.proof.violation = f"node {node} exited with status {rounds[-1]['status']}"
             if rounds[-1]["new_pid"] is None:
                 self.proof.violation = f"node {node} exited after its restart with the {self.plan.to} release"
                 return  # an operator would not take down another node

@@ -42,12 +42,13 @@ def availability(history: History, bounds: Bounds) -> Findings:
         found.examined += (most is not None) + (least is not None)
         if most is not None and outage.seconds > most:
             violation = (
-                f"{name}: no acknowledgement {when}, within a fault: {outage.seconds:.1f} s; {most:g} s are allowed"
+                f"{name}: no acknowledgement {when} ({outage.seconds:.1f} s) during a fault; the limit is {most:g} s"
             )
             judge_time(history, found, violation, outage.begin, outage.end, most)
         if least is not None and outage.seconds < least:
             violation = (
-                f"{name}: within faults acknowledgements ceased for {outage.seconds:.1f} s at most, not for {least:g} s"
+                f"{name}: the longest outage during the faults lasted {outage.seconds:.1f} s, but the experiment "
+                f"expects at least {least:g} s"
             )
             # If the machine stalled, a fault may have begun late, and was shorter then.
             stalled = history.stalled_s(history.fault_spans[0][0], history.fault_spans[-1][1])

@@ -39,11 +39,13 @@ def elections(history: History, bounds: Bounds) -> Findings:
             continue
         name = partition if partition != "/0" else "the controller"
         times = ", ".join(seconds(election.time) for election in elections[:5])
-        violation = f"{name}: {count} elections while faults lasted, at {times}; {most} are allowed"
+        violation = f"{name}: {count} elections during the faults, at {times}; the limit is {most}"
         if sum(election.terms for election in elections if not _is_excused(history, election)) > most:
             found.add(violation)
         else:
-            found.unclear.append(f"{violation}, but this machine stalled before them: it was too slow to tell")
+            found.unclear.append(
+                f"{violation}, but this machine stalled before the elections, so the result is inconclusive"
+            )
     return found
 
 

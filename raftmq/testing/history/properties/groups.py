@@ -59,15 +59,16 @@ def group_offsets(history: History) -> Findings:
         before = _highest_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
         for (read, offset), highest in zip(reads, before, strict=True):
             found.examined += 1
-            answer = f"{group.name}, {partition}: asked at {seconds(read.invoked)}, told"
+            answer = f"{group.name}, {partition}: a read of the committed offset at {seconds(read.invoked)} returned"
             if offset == NOTHING:
                 if highest is not None:
-                    found.add(f"{answer} nothing, though {highest.offset} was committed before")
+                    found.add(f"{answer} nothing, although offset {highest.offset} had been committed")
             elif not any(commit.invoked < read.returned for commit in by_offset.get(offset, [])):
-                found.add(f"{answer} {offset}, which no commit wrote")
+                found.add(f"{answer} {offset}, which was never committed")
             elif highest is not None and offset < highest.offset:
                 found.add(
-                    f"{answer} {offset}, though {highest.offset} was committed before, at {seconds(highest.returned)}"
+                    f"{answer} {offset}, although offset {highest.offset} had been committed at "
+                    f"{seconds(highest.returned)}"
                 )
     return found
 
@@ -80,7 +81,7 @@ def group_progress(history: History) -> Findings:
     """
     found = Findings()
     for group, partition in _partitions(history):
-        facts = [_Fact(read.invoked, read.returned, offset, "told") for read, offset in group.reads_of(partition)]
+        facts = [_Fact(read.invoked, read.returned, offset, "read") for read, offset in group.reads_of(partition)]
         accepted = group.commits_of(partition, Outcome.OK)
         facts += [_Fact(commit.invoked, commit.returned, commit.offset, "committed") for commit in accepted]
         facts.sort()
@@ -89,8 +90,8 @@ def group_progress(history: History) -> Findings:
             found.examined += 1
             if highest is not None and fact.offset < highest.offset:
                 found.add(
-                    f"{group.name}, {partition}: {fact.how} {fact.offset} at {seconds(fact.invoked)}, after "
-                    f"{highest.offset} was {highest.how} at {seconds(highest.returned)}"
+                    f"{group.name}, {partition}: offset {fact.offset} was {fact.how} at {seconds(fact.invoked)}, after "
+                    f"offset {highest.offset} was {highest.how} at {seconds(highest.returned)}"
                 )
     return found
 
@@ -119,12 +120,14 @@ def _by_owner(group: Group, partition: str, found: Findings) -> None:
         found.examined += 1
         if commit.outcome != Outcome.OK or not commit.member:
             continue
-        violation = f"{group.name}, {partition}: {commit.member} committed {commit.offset} at {seconds(commit.invoked)}"
+        violation = (
+            f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} at {seconds(commit.invoked)}"
+        )
         if not position:
             if commit.begins is False:
-                found.add(f"{violation}, before any member had the partition")
+                found.add(f"{violation}, before the partition was assigned to any member")
         elif (owner := owned[position - 1]).member != commit.member and owner.epoch >= commit.epoch:
-            found.add(f"{violation}, though {owner.member} had the partition since {seconds(owner.time)}")
+            found.add(f"{violation}, although {owner.member} had owned the partition since {seconds(owner.time)}")
 
 
 def _by_epoch(group: Group, partition: str, found: Findings) -> None:
@@ -134,8 +137,8 @@ def _by_epoch(group: Group, partition: str, found: Findings) -> None:
         found.examined += 1
         if newest is not None and commit.epoch < newest.epoch and commit.member != newest.member:
             found.add(
-                f"{group.name}, {partition}: {commit.member} committed {commit.offset} under epoch {commit.epoch} at "
-                f"{seconds(commit.invoked)}, after {newest.member} had under epoch {newest.epoch}"
+                f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} in epoch {commit.epoch} "
+                f"at {seconds(commit.invoked)}, after {newest.member} had committed in epoch {newest.epoch}"
             )
 
 
@@ -156,7 +159,7 @@ def group_owners(history: History) -> Findings:
             other = by_epoch.setdefault(ownership.epoch, ownership)
             if other.member != ownership.member:
                 found.add(
-                    f"{group.name}, {partition}: {other.member} and {ownership.member} have it under epoch "
+                    f"{group.name}, {partition}: {other.member} and {ownership.member} both own the partition in epoch "
                     f"{ownership.epoch}"
                 )
         owners, position = group.owners_of(partition), 0
@@ -168,8 +171,11 @@ def group_owners(history: History) -> Findings:
             found.examined += 1
             owner = owners[position - 1] if position else None
             if owner is None or owner.member != given.member:
-                since = f", and {owner.member} has it since {seconds(owner.time)}" if owner else ""
-                found.add(f"{group.name}, {partition}: {given.member} is given records at {seconds(given.time)}{since}")
+                since = f"; {owner.member} had owned it since {seconds(owner.time)}" if owner else ""
+                found.add(
+                    f"{group.name}, {partition}: {given.member} received records at {seconds(given.time)} without "
+                    f"owning the partition{since}"
+                )
     return found
 
 
@@ -208,8 +214,8 @@ def _given_once(group: Group, found: Findings) -> None:
             if (given.partition, offset) in members:
                 before = members[given.partition, offset]
                 found.add(
-                    f"{group.name}, {given.partition}: offset {offset} is given to {given.member} at "
-                    f"{seconds(given.time)}, after {before}"
+                    f"{group.name}, {given.partition}: offset {offset} was delivered to {given.member} at "
+                    f"{seconds(given.time)}, after it was delivered to {before}"
                 )
             members[given.partition, offset] = given.member
 
@@ -223,7 +229,10 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
     ahead = dict(gaps)
     """Processed records beyond a gap: the first offset of each range, and the offset after the range."""
     for commit in commits:
-        violation = f"{group.name}, {partition}: {commit.member} commits {commit.offset} at {seconds(commit.invoked)}"
+        violation = (
+            f"{group.name}, {partition}: {commit.member} requested a commit of offset {commit.offset} at "
+            f"{seconds(commit.invoked)}"
+        )
         while position < len(processed) and processed[position].time <= commit.invoked:
             records = processed[position]
             ahead[records.offset] = max(ahead.get(records.offset, 0), records.next_offset)
@@ -231,9 +240,9 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
         found.examined += 1
         if commit.begins:
             if position:
-                found.add(f"{violation}, where the group is to begin again")
+                found.add(f"{violation} as the group's starting offset, after the group had already processed records")
             if commit.begins_at_most is not None and commit.offset > commit.begins_at_most:
-                found.add(f"{violation}, where the group is to begin, not at {commit.begins_at_most}")
+                found.add(f"{violation} as the group's starting offset, which must be at most {commit.begins_at_most}")
             reached = commit.offset
             continue
         for offset in sorted(ahead):
@@ -241,4 +250,4 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
                 break
             reached = max(reached, ahead.pop(offset))
         if commit.offset > reached and not group.at_most_once:
-            found.add(f"{violation}, and offset {reached} was not processed")
+            found.add(f"{violation}, but offset {reached} was not processed")

@@ -35,7 +35,8 @@ def liveness(history: History, bounds: Bounds) -> Findings:
                 judge_time(history, found, violation, healed, history.end, 0)
             elif after > bound:
                 violation = (
-                    f"{name}: first {what} {after:.1f} s after the last fault was healed; {bound:.0f} s are allowed"
+                    f"{name}: the first {what} came {after:.1f} s after the last fault was healed; the limit is "
+                    f"{bound:.0f} s"
                 )
                 judge_time(history, found, violation, healed, healed + round(after * 1e6), bound)
     _judge_latency(history, found, served, bounds.latency_s)
@@ -57,8 +58,9 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
     found.examined += 1
     if until - served > bound * 1e6:
         violation = (
-            f"all partitions acknowledged again at {seconds(served)}, but until {seconds(until)} the 99th percentile "
-            f"was above twice that before the first fault, {measured.before_ms:g} ms; {bound:g} s are allowed"
+            f"all partitions acknowledged records again at {seconds(served)}, but until {seconds(until)} the p99 "
+            f"latency was more than twice the {measured.before_ms:g} ms from before the first fault; the limit for its "
+            f"recovery is {bound:g} s"
         )
         judge_time(history, found, violation, served, until, bound)
 

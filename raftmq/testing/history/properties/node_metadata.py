@@ -21,19 +21,20 @@ def metadata_versions(history: History) -> Findings:
         before = newest.get((metadata.node, metadata.store, metadata.boot), 0)
         if metadata.version < before:
             found.add(
-                f"node {metadata.node} served metadata {metadata.version} at {seconds(metadata.time)}, after {before}"
+                f"node {metadata.node} served metadata version {metadata.version} at {seconds(metadata.time)}, after "
+                f"version {before}"
             )
         newest[metadata.node, metadata.store, metadata.boot] = max(before, metadata.version)
         other = first.setdefault(metadata.version, metadata)
         if (metadata.topics, metadata.nodes, metadata.digest) != (other.topics, other.nodes, other.digest):
             found.add(
-                f"metadata {metadata.version} is not the same on node {other.node} (at {seconds(other.time)}) and on "
+                f"metadata version {metadata.version} differs between node {other.node} (at {seconds(other.time)}) and "
                 f"node {metadata.node} (at {seconds(metadata.time)}): {_difference(other, metadata)}"
             )
     versions = {served.node: served.version for served in history.metadata if served.is_last}
     if len(set(versions.values())) > 1:
-        listed = ", ".join(f"node {node} {version}" for node, version in sorted(versions.items()))
-        found.add(f"in the end nodes serve different metadata: {listed}")
+        listed = ", ".join(f"node {node} has {version}" for node, version in sorted(versions.items()))
+        found.add(f"the nodes serve different metadata versions at the end of the run: {listed}")
     return found
 
 
@@ -44,7 +45,7 @@ def _difference(served: Metadata, other: Metadata) -> str:
     name = next((name for name in names if served.topics.get(name) != other.topics.get(name)), None)
     if name is None:
         return f"{served.digest} and {other.digest}"
-    return f"topic {name} is {served.topics.get(name)} and {other.topics.get(name)}"
+    return f"topic {name} is {served.topics.get(name)} on the first and {other.topics.get(name)} on the second"
 
 
 def assignments(history: History) -> Findings:
@@ -64,14 +65,14 @@ def _assigned(found: Findings, served: Metadata) -> None:
     for name, topic in sorted(served.topics.items()):
         for partition, replicas in enumerate(topic.replicas):
             found.examined += 1
-            where = f"{name}/{partition}, in metadata {served.version} at {seconds(served.time)},"
+            where = f"{name}/{partition}, in metadata version {served.version} at {seconds(served.time)},"
             if len(set(replicas)) != len(replicas):
                 found.add(f"{where} is assigned to one node twice: {list(replicas)}")
             if unknown := [node for node in replicas if node not in served.nodes]:
                 found.add(f"{where} is assigned to unknown nodes: {unknown}")
             # There may be more replicas while a replica is being replaced.
             if len(replicas) < topic.factor or ((served.is_last or served.is_exact) and len(replicas) > topic.factor):
-                found.add(f"{where} has {len(replicas)} replicas, {topic.factor} are asked for")
+                found.add(f"{where} has {len(replicas)} replicas, but its replication factor is {topic.factor}")
 
 
 def incarnations(history: History) -> Findings:
@@ -84,12 +85,12 @@ def incarnations(history: History) -> Findings:
         process = processes.setdefault((served.node, served.store, served.boot), served.process)
         if process != served.process:
             found.add(
-                f"processes {process} and {served.process} both served as start {served.boot} of node {served.node}, "
-                f"the latter at {seconds(served.time)}"
+                f"processes {process} and {served.process} both served with boot count {served.boot} as node "
+                f"{served.node}, the latter at {seconds(served.time)}"
             )
         if served.boot < newest.get((served.node, served.store), 0):
             found.add(
-                f"node {served.node} served as its start {served.boot} at {seconds(served.time)}, after start "
+                f"node {served.node} served with boot count {served.boot} at {seconds(served.time)}, after boot count "
                 f"{newest[served.node, served.store]}"
             )
         newest[served.node, served.store] = max(served.boot, newest.get((served.node, served.store), 0))
@@ -118,5 +119,8 @@ def resources(history: History) -> Findings:
             was, now = getattr(before, name), getattr(usage, name)
             found.examined += 1
             if now > 1.05 * was + more:
-                found.add(f"node {usage.node}: {name.replace('_', ' ')} {was:,} before the faults, {now:,} after them")
+                found.add(
+                    f"node {usage.node}: {name.replace('_', ' ')} grew from {was:,} before the faults to {now:,} after "
+                    "them"
+                )
     return found

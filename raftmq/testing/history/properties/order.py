@@ -33,9 +33,9 @@ def real_time_order(history: History) -> Findings:
             if sends.offset[best] >= sends.offset[row]:
                 found.add(
                     f"{history.name(sends.partition[row])}: {history.value(sends.value[best])} was acknowledged at "
-                    f"offset {sends.offset[best]} at {seconds(sends.returned[best])}; "
-                    f"{history.value(sends.value[row])}, sent at {seconds(sends.invoked[row])}, got offset "
-                    f"{sends.offset[row]}"
+                    f"offset {sends.offset[best]} at {seconds(sends.returned[best])}, but "
+                    f"{history.value(sends.value[row])}, which was sent later at {seconds(sends.invoked[row])}, got "
+                    f"offset {sends.offset[row]}"
                 )
     return found
 
@@ -55,8 +55,8 @@ def producer_order(history: History) -> Findings:
             if before is not None and sends.offset[before] >= sends.offset[row]:
                 found.add(
                     f"{history.name(key[1])}: {history.value(sends.value[row])} of {history.clients.names[key[0]]} was "
-                    f"acknowledged at offset {sends.offset[row]}, {history.value(sends.value[before])}, sent "
-                    f"before it, at {sends.offset[before]}"
+                    f"acknowledged at offset {sends.offset[row]}, but {history.value(sends.value[before])}, which was "
+                    f"sent before it, at offset {sends.offset[before]}"
                 )
             last[key] = row
     for partition, log in history.final.items():
@@ -73,8 +73,8 @@ def producer_order(history: History) -> Findings:
             if row < highest:
                 found.add(
                     f"{history.name(sends.partition[row])} offset {offset}: {history.value(value)} of "
-                    f"{history.clients.names[client]} lies behind {history.value(sends.value[highest])}, sent "
-                    "later"
+                    f"{history.clients.names[client]} is stored after {history.value(sends.value[highest])}, which was "
+                    "sent later"
                 )
             newest[client] = max(highest, row)
     return found
@@ -112,8 +112,9 @@ def _fenced_acknowledged(history: History, found: Findings) -> None:
         found.examined += 1
         if epoch < newest.get((producer, sends.partition[row]), -1):
             found.add(
-                f"{history.name(sends.partition[row])}: {history.value(sends.value[row])} of epoch {epoch} was sent at "
-                f"{seconds(sends.invoked[row])}, after a newer epoch had been acknowledged, and acknowledged"
+                f"{history.name(sends.partition[row])}: {history.value(sends.value[row])} of producer epoch {epoch} "
+                f"was acknowledged, although it was sent at {seconds(sends.invoked[row])}, after a newer epoch had "
+                "been acknowledged"
             )
 
 
@@ -129,7 +130,10 @@ def _fenced_stored(history: History, found: Findings) -> None:
             producer, epoch = fence
             found.examined += 1
             if epoch < newest.get(producer, -1):
-                found.add(f"{history.name(partition)} offset {offset}: epoch {epoch} stands behind a newer one")
+                found.add(
+                    f"{history.name(partition)} offset {offset}: a record of producer epoch {epoch} follows one of a "
+                    "newer epoch"
+                )
             newest[producer] = max(newest.get(producer, -1), epoch)
 
 
@@ -150,9 +154,9 @@ def poll_order(history: History) -> Findings:
             continue
         who = f"{history.name(partition)}: {history.readers.names[reader]}, at {seconds(time)},"
         if offset <= before:
-            found.add(f"{who} was given offset {offset} after {before}")
+            found.add(f"{who} received offset {offset} after offset {before}")
         elif (skipped := _first_skipped(history, partition, before, offset)) is not None:
-            found.add(f"{who} was given offset {offset} after {before}, and never {skipped}")
+            found.add(f"{who} received offset {offset} after offset {before}, skipping offset {skipped}")
     return found
 
 
@@ -188,12 +192,14 @@ def latest_offset(history: History) -> Findings:
         fact = least.get(question.partition) if question.least < 0 else None
         if question.high_watermark < question.least:
             found.add(
-                f"{history.name(question.partition)}: {question.least} was asked for, {question.high_watermark} told"
+                f"{history.name(question.partition)}: a request for an end offset of at least {question.least} "
+                f"returned {question.high_watermark}"
             )
         if fact is not None and question.high_watermark < fact[2]:
             found.add(
-                f"{history.name(question.partition)}: asked at {seconds(question.invoked)}, the end was said to be "
-                f"{question.high_watermark}, but an end of {fact[2]} had been {fact[3]} at {seconds(fact[0])}"
+                f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the end offset "
+                f"{question.high_watermark}, but records before offset {fact[2]} had been {fact[3]} at "
+                f"{seconds(fact[0])}"
             )
     return found
 
@@ -213,7 +219,7 @@ def _read(history: History) -> Iterator[Fact]:
 
 def _reported(history: History) -> Iterator[Fact]:
     for answer in sorted(history.latest, key=lambda operation: operation.returned):
-        yield answer.returned, answer.partition, answer.high_watermark, "told"
+        yield answer.returned, answer.partition, answer.high_watermark, "reported"
 
 
 def epoch_order(history: History) -> Findings:
@@ -234,7 +240,7 @@ def _along_offsets(history: History, found: Findings) -> None:
         for offset, _, epoch in log.rows():
             found.examined += 1
             if epoch < newest:
-                found.add(f"{history.name(partition)} offset {offset}: epoch {epoch} after epoch {newest}")
+                found.add(f"{history.name(partition)} offset {offset}: leader epoch {epoch} follows epoch {newest}")
             newest = max(newest, epoch)
 
 
@@ -249,8 +255,8 @@ def _as_acknowledged(history: History, found: Findings) -> None:
             found.examined += 1
             if log.epoch[position] != sends.epoch[row]:
                 found.add(
-                    f"{history.name(sends.partition[row])} offset {sends.offset[row]}: acknowledged in epoch "
-                    f"{sends.epoch[row]}, stored with epoch {log.epoch[position]}"
+                    f"{history.name(sends.partition[row])} offset {sends.offset[row]}: the record was acknowledged in "
+                    f"epoch {sends.epoch[row]}, but is stored with epoch {log.epoch[position]}"
                 )
 
 
@@ -264,14 +270,14 @@ def _one_leader(history: History, found: Findings) -> None:
             other = leaders.setdefault((group, term), observation.node)
             if other != observation.node:
                 found.add(
-                    f"{partition}: nodes {other} and {observation.node} both led epoch {term}, the "
-                    f"latter at {seconds(observation.time)}"
+                    f"{partition}: nodes {other} and {observation.node} were both leader in epoch {term}, the latter "
+                    f"at {seconds(observation.time)}"
                 )
             before = newest.get((observation.node, group), 0)
             if term < before:
                 found.add(
-                    f"{partition}: node {observation.node} led epoch {term} at {seconds(observation.time)}, after "
-                    f"epoch {before}"
+                    f"{partition}: node {observation.node} was leader in epoch {term} at {seconds(observation.time)}, "
+                    f"after epoch {before}"
                 )
             newest[observation.node, group] = max(term, before)
 
@@ -295,24 +301,28 @@ def log_start(history: History, bounds: Bounds) -> Findings:
             done += 1
         found.examined += 1
         where = (
-            f"{history.name(question.partition)}: asked at {seconds(question.invoked)}, the log was said to start at"
+            f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the log start "
+            "offset"
         )
         if question.log_start < highest.get(question.partition, 0):
-            found.add(f"{where} {question.log_start}, after {highest[question.partition]}")
+            found.add(f"{where} {question.log_start}, but an earlier one returned {highest[question.partition]}")
         if question.log_start > question.high_watermark:
-            found.add(f"{where} {question.log_start}, behind its end {question.high_watermark}")
+            found.add(f"{where} {question.log_start}, which is beyond the end offset {question.high_watermark}")
         if question.log_start and not bounds.retention_bytes:
-            found.add(f"{where} {question.log_start}, though nothing may be removed")
+            found.add(f"{where} {question.log_start}, although the topic has no retention limit")
     for partition, log in sorted(history.final.items()):
         if not bounds.retention_bytes:
             found.examined += 1
             if log.start:
-                found.add(f"{history.name(partition)}: starts at {log.start} in the end, though nothing may be removed")
+                found.add(
+                    f"{history.name(partition)}: the final log start offset is {log.start}, although the topic has no "
+                    "retention limit"
+                )
     for below in history.below:
         found.examined += 1
         if below.told != OUT_OF_RANGE:
             found.add(
-                f"{below.partition}: a read of offset {below.offset}, below the log's start {below.start}, was "
-                f"answered with {below.told}"
+                f"{below.partition}: a read of offset {below.offset}, below the log start offset {below.start}, "
+                f"returned {below.told}"
             )
     return found

@@ -46,8 +46,8 @@ def queue_tokens(history: History) -> Findings:
             found.examined += 1
             if position and deliveries[position - 1].lease == delivery.lease:
                 found.add(
-                    f"{queue.name}, {delivery}: lease {delivery.lease} was given out twice, at "
-                    f"{seconds(delivery.time)} too"
+                    f"{queue.name}, {delivery}: lease {delivery.lease} was granted twice, the second time at "
+                    f"{seconds(delivery.time)}"
                 )
             _settlements(queue, delivery, deliveries[position + 1 :], found)
     return found
@@ -62,16 +62,16 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
             found.examined += 1
             if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
                 found.add(
-                    f"{queue.name}, {delivery}: of lease {delivery.lease} {taken[0].kind} was accepted, and at "
-                    f"{seconds(settlement.returned)} {settlement.kind} too"
+                    f"{queue.name}, {delivery}: under lease {delivery.lease}, {settlement.kind} was accepted at "
+                    f"{seconds(settlement.returned)} although {taken[0].kind} had already been accepted"
                 )
             taken.append(settlement)
         outdated = next((new for new in newer if new.time < settlement.invoked), None)
         is_excused = settlement.kind in maybe or queue.may_be_late(settlement)
         if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
             found.add(
-                f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, said at "
-                f"{seconds(settlement.invoked)}, was accepted, though lease {outdated.lease} had been given out at "
+                f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, sent at "
+                f"{seconds(settlement.invoked)}, was accepted although lease {outdated.lease} had been granted at "
                 f"{seconds(outdated.time)}"
             )
         if settlement.outcome != Outcome.FAIL and settlement.kind != "extend":
@@ -101,7 +101,8 @@ def queue_no_redelivery(history: History) -> Findings:
             if given.lease > closed.lease:
                 found.add(
                     f"{queue.name}, {given}: {closed.kind} under lease {closed.lease} was accepted at "
-                    f"{seconds(closed.returned)}, and lease {given.lease} was given out at {seconds(given.time)}"
+                    f"{seconds(closed.returned)}, but the message was delivered again under lease {given.lease} at "
+                    f"{seconds(given.time)}"
                 )
     return found
 
@@ -126,7 +127,7 @@ def queue_no_vanish(history: History) -> Findings:
         if queue.counts:
             _vanished(queue, acknowledged, stored, found)
         elif queue.deliveries:
-            found.unclear.append(f"{queue.name}: what is left of it is not known")
+            found.unclear.append(f"{queue.name}: the final state of the queue could not be read")
     return found
 
 
@@ -145,8 +146,8 @@ def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Messa
             found.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still in flight")
         else:
             found.add(
-                f"{queue.name}, {partition} offset {offset}: value {value} was stored, is not parked, "
-                "and no worker acknowledged it"
+                f"{queue.name}, {partition} offset {offset}: value {value} is lost: it was stored, is not parked, and "
+                "no worker acknowledged it"
             )
 
 
@@ -175,16 +176,14 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
         found.examined += 1
         where = f"{queue.name}, {delivery}: lease {delivery.lease}, attempt {delivery.attempt}"
         if delivery.attempt <= last:
-            found.add(f"{where}, comes after attempt {last}")
+            found.add(f"{where}, was delivered after attempt {last}")
         # Workers did not receive some deliveries, because the answers were lost. These deliveries may have failed, or
         # may have been released.
         unseen = max(0, delivery.attempt - 1 - position)
         if not least <= delivery.failures <= most + unseen:
-            found.add(f"{where}, has {delivery.failures} failures; {least} to {most + unseen} are known")
+            found.add(f"{where}, has a failure count of {delivery.failures}; expected {least} to {most + unseen}")
         if 0 < queue.attempts_max <= delivery.failures:
-            found.add(
-                f"{where}, after {delivery.failures} failures, was handed out; {queue.attempts_max} are the limit"
-            )
+            found.add(f"{where}, was delivered after {delivery.failures} failures; the limit is {queue.attempts_max}")
         last = max(last, delivery.attempt)
         low, high = _failed(queue, delivery)
         least, most = least + low, most + high
@@ -212,7 +211,8 @@ def _parked(queue: Queue, found: Findings) -> None:
             found.examined += 1
             if left.failures != limit:
                 found.add(
-                    f"{_named(queue, message)}: parked as {left.reason} after {left.failures} failures of {limit}"
+                    f"{_named(queue, message)}: the message was parked as {left.reason} after {left.failures} "
+                    f"failures; the limit is {limit}"
                 )
     for delivery in queue.deliveries:
         for settlement in queue.said(delivery):
@@ -223,10 +223,14 @@ def _parked(queue: Queue, found: Findings) -> None:
             is_parked = delivery.message in queue.left and queue.left[delivery.message].state in ENDED
             if is_last and not is_parked and delivery.message not in acked_late:
                 found.add(
-                    f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park it"
+                    f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park the "
+                    "message"
                 )
             if settlement.at_end and not is_last and not 0 < queue.deliveries_max <= delivery.attempt:
-                found.add(f"{queue.name}, {delivery}: at its end after {delivery.failures + 1} failures of {limit}")
+                found.add(
+                    f"{queue.name}, {delivery}: a retry was reported as the last attempt after {delivery.failures + 1} "
+                    f"failures; the limit is {limit}"
+                )
 
 
 def queue_leases(history: History) -> Findings:
@@ -245,9 +249,9 @@ def queue_leases(history: History) -> Findings:
             overlapping = next((new for new in following if delivery.time <= new.time < until), None)
             if overlapping is not None:
                 found.add(
-                    f"{queue.name}, {delivery}: {delivery.client} had it under lease {delivery.lease} from "
-                    f"{seconds(delivery.time)} until {seconds(until)}, {overlapping.client} under lease "
-                    f"{overlapping.lease} from {seconds(overlapping.time)}"
+                    f"{queue.name}, {delivery}: {delivery.client} held the message under lease {delivery.lease} from "
+                    f"{seconds(delivery.time)} until {seconds(until)}, but {overlapping.client} received it under "
+                    f"lease {overlapping.lease} at {seconds(overlapping.time)}"
                 )
             if queue.late_acks:
                 _late(queue, delivery, following, found)
@@ -267,7 +271,8 @@ def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found
                 if max(new.time, settlement.returned) < _until(queue, new):
                     found.add(
                         f"{queue.name}, {delivery}: ack under lease {delivery.lease} was accepted at "
-                        f"{seconds(settlement.returned)}, and {new.client} had it after that under lease {new.lease}"
+                        f"{seconds(settlement.returned)}, but {new.client} held the message after that under lease "
+                        f"{new.lease}"
                     )
 
 
@@ -309,11 +314,17 @@ def queue_counts(history: History) -> Findings:
             counted = sum(counts[state] for state in STATES)
             if counted != stored:
                 parts = ", ".join(f"{counts[state]} {state}" for state in STATES)
-                found.add(f"{queue.name}, {partition}: {stored} records, but {counted} in all: {parts}")
+                found.add(
+                    f"{queue.name}, {partition}: {stored} records are stored, but the counts add up to {counted}: "
+                    f"{parts}"
+                )
             _settled(queue, partition, counts["acked"], counts["retried"], found)
             parked = sum(left.partition == partition and left.state == "parked" for left in queue.left.values())
             if parked != counts["parked"]:
-                found.add(f"{queue.name}, {partition}: {counts['parked']} are said to be parked, {parked} are shown")
+                found.add(
+                    f"{queue.name}, {partition}: the parked count is {counts['parked']}, but {parked} parked messages "
+                    "are listed"
+                )
     return found
 
 
@@ -330,7 +341,7 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
         most = len({token for token, outcome in tokens if outcome != Outcome.FAIL})
         found.examined += 1
         if not sure <= counted <= most:
-            found.add(f"{queue.name}, {partition}: {counted} times {kind} is counted; {sure} to {most} were accepted")
+            found.add(f"{queue.name}, {partition}: the {kind} count is {counted}, but {sure} to {most} were accepted")
 
 
 def queue_key_order(history: History) -> Findings:
@@ -365,17 +376,18 @@ def _key_order(queue: Queue, found: Findings) -> None:
             continue
         found.examined += 1
         where = (
-            f"{queue.name}, {delivery}, key {delivery.key!r}: under lease {delivery.lease}, at {seconds(delivery.time)}"
+            f"{queue.name}, {delivery}, key {delivery.key!r}: the delivery under lease {delivery.lease} at "
+            f"{seconds(delivery.time)}"
         )
         if queue.key_runs and delivery.offset <= before.offset:
             if done > delivery.offset and since < delivery.time:
-                found.add(f"{where}, comes after offset {done} was closed")
+                found.add(f"{where} came after offset {done} was acknowledged or parked")
         elif delivery.offset < before.offset:
-            found.add(f"{where}, comes after offset {before.offset} under lease {before.lease}")
+            found.add(f"{where} came after that of offset {before.offset} under lease {before.lease}")
         elif delivery.lease == before.lease and not queue.key_runs:
-            found.add(f"{where}, comes together with offset {before.offset}")
+            found.add(f"{where} also included offset {before.offset}, which has the same key")
         elif closed.get(before.message, delivery.time) > delivery.time:
-            found.add(f"{where}, comes before a worker has closed offset {before.offset}")
+            found.add(f"{where} came before offset {before.offset} was acknowledged or parked")
 
 
 def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
@@ -440,14 +452,16 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) ->
             continue
         found.examined += 1
         first, *others = there.values()
-        where = f"{_named(queue, message)}: its result, {_placed(first, stored)}, is in the log"
+        where = f"{_named(queue, message)}: its output record, {_placed(first, stored)}, is in the log"
         newer = next((delivery for delivery in queue.by_message.get(message, ()) if delivery.lease > first.lease), None)
         if others:
             found.add(f"{where}, and so is another one, {_placed(others[0], stored)}")
         elif newer is not None:
-            found.add(f"{where}, and lease {newer.lease} was given out, at {seconds(newer.time)}")
+            found.add(
+                f"{where}, but the message was delivered again under lease {newer.lease} at {seconds(newer.time)}"
+            )
         elif message in queue.left:
-            found.add(f"{where}, and it is not done, but {queue.left[message].state}")
+            found.add(f"{where}, but the message is {queue.left[message].state} instead of done")
 
 
 def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], found: Findings) -> None:
@@ -466,8 +480,9 @@ def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], foun
         if not any(settlement.results[0] in stored for settlement in settlements):
             last = next((settlement for settlement in settlements if settlement.outcome == Outcome.OK), settlements[-1])
             found.add(
-                f"{_named(queue, message)}: it is done, and its result is not in the log: value {last.results[0]!r}, "
-                f"published under lease {last.lease} at {seconds(last.invoked)}, with outcome {last.outcome.name}"
+                f"{_named(queue, message)}: the message is done, but its output record is not in the log: value "
+                f"{last.results[0]!r}, published under lease {last.lease} at {seconds(last.invoked)}, with outcome "
+                f"{last.outcome.name}"
             )
 
 
@@ -511,6 +526,6 @@ def _early(queue: Queue, due: dict[int, int], found: Findings) -> None:
         found.examined += behind < first.lease
         if first.time < due[first.value]:
             found.add(
-                f"{queue.name}, {first}: it was due at {seconds(due[first.value])}, and {first.client} was given it at "
-                f"{seconds(first.time)}, under lease {first.lease}"
+                f"{queue.name}, {first}: the message was due at {seconds(due[first.value])}, but {first.client} "
+                f"received it at {seconds(first.time)}, under lease {first.lease}"
             )

@@ -35,13 +35,14 @@ def offset_agreement(history: History) -> Findings:
             if (other := known[partition].learn(offset, value)) != value:
                 where = f"{history.name(partition)} offset {offset}"
                 found.add(
-                    f"{where}: {history.value(value)} was acknowledged there, but {history.value(other)} lies there"
+                    f"{where}: {history.value(value)} was acknowledged at this offset, but it holds "
+                    f"{history.value(other)}"
                 )
     for partition, offset, value, reader in zip(polls.partition, polls.offset, polls.value, polls.reader, strict=True):
         found.examined += 1
         if (other := known[partition].learn(offset, value)) != value:
-            violation = f"{history.name(partition)} offset {offset}: {history.readers.names[reader]} was given"
-            found.add(f"{violation} {history.value(value)}, others know {history.value(other)}")
+            violation = f"{history.name(partition)} offset {offset}: {history.readers.names[reader]} received"
+            found.add(f"{violation} {history.value(value)}, but others saw {history.value(other)}")
     return found
 
 
@@ -85,8 +86,8 @@ def no_duplicate(history: History) -> Findings:
             if first[row] and not history.may_be_duplicated(value):
                 home = history.name(history.sends.partition[row])
                 found.add(
-                    f"{history.value(value)} is at {home} offset {first[row] - 1} and at {history.name(partition)} "
-                    f"{offset}"
+                    f"{history.value(value)} is stored twice: at {home} offset {first[row] - 1} and at "
+                    f"{history.name(partition)} offset {offset}"
                 )
             else:
                 first[row] = offset + 1
@@ -110,7 +111,7 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
             unplaced[value] = row
         elif (offset >= log.start or not bounds.retention_bytes) and (there := log.at(offset)) != value:
             instead = "nothing" if there is None else history.value(there)
-            found.add(f"{_told(history, row)} at offset {offset}; there is {instead} now")
+            found.add(f"{_told(history, row)} at offset {offset}, which now holds {instead}")
     # These records were acknowledged without an offset: duplicates so old that the partition had forgotten their
     # offsets, and records that were stored according to an error. Each must be at some offset of its partition.
     for partition, log in history.final.items() if unplaced else ():
@@ -119,7 +120,7 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
                 del unplaced[value]
     for row in unplaced.values():
         if not (bounds.retention_bytes and history.final[sends.partition[row]].start):
-            found.add(f"{_told(history, row)} without an offset; it is nowhere now")
+            found.add(f"{_told(history, row)} without an offset, but is not in the log")
     return found
 
 
@@ -159,7 +160,7 @@ def read_whole(history: History) -> Findings:
                 continue
             if log.offset[begin : begin + end - log.start] != array("q", range(log.start, end)):
                 found.add(
-                    f"{history.name(partition)}: offsets up to {end - 1} were acknowledged, and the last reading lacks "
+                    f"{history.name(partition)}: offsets up to {end - 1} were acknowledged, but the final read lacks "
                     f"some of those from {log.start} on"
                 )
     return found
@@ -182,7 +183,7 @@ def _consumed(history: History, found: Findings) -> None:
             missing = [offset for offset in log.offset if offset < len(seen) and not seen[offset]]
             if missing:
                 found.add(
-                    f"{history.name(partition)}: {consumer} was never given {len(missing)} of the records at offsets "
+                    f"{history.name(partition)}: {consumer} never received {len(missing)} of the records at offsets "
                     f"{missing[0]} to {missing[-1]}; the log ends at {log.high_watermark}"
                 )
 
@@ -217,7 +218,10 @@ def _judge(history: History, found: Findings, partition: int, value: int, offset
     elif sends.invoked[row] > time:
         found.add(f"{where}: {history.value(value)} was read at {seconds(time)}, before it was sent")
     elif sends.outcome[row] == Outcome.FAIL:
-        found.add(f"{where}: {history.value(value)} is there, though its producer was answered that it was not stored")
+        found.add(
+            f"{where}: {history.value(value)} is in the log, although its producer got an error saying that it was not "
+            "stored"
+        )
 
 
 def no_dirty_read(history: History, bounds: Bounds) -> Findings:
@@ -234,8 +238,8 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
         if (there := log.at(offset)) != value:
             instead = "nothing" if there is None else history.value(there)
             found.add(
-                f"{history.name(partition)} offset {offset}: {history.value(value)} was given to a consumer at "
-                f"{seconds(time)}; there is {instead} now"
+                f"{history.name(partition)} offset {offset}: {history.value(value)} was delivered to a consumer at "
+                f"{seconds(time)}, but the offset now holds {instead}"
             )
     return found
 
@@ -265,8 +269,9 @@ def batch_atomicity(history: History) -> Findings:
             if not whole and any(o >= 0 for o in offsets) and not trimmed:
                 there = sum(o >= 0 for o in offsets)
                 found.add(
-                    f"{history.name(sends.partition[row])}: of the {len(offsets)} records of one batch (values "
-                    f"{sends.value[row]} to {sends.value[end - 1]}) {there} are stored, at offsets {offsets}"
+                    f"{history.name(sends.partition[row])}: a batch of {len(offsets)} records (values "
+                    f"{sends.value[row]} to {sends.value[end - 1]}) is incomplete or not contiguous: {there} are "
+                    f"stored, at offsets {offsets}"
                 )
         row = end
     return found
@@ -312,12 +317,17 @@ def replicas_equal(history: History) -> Findings:
         found.examined += 1
         end = log.offset[-1] + 1 if log.offset else log.start
         if end != log.high_watermark and partition_number not in history.sparse:
-            found.add(f"{partition}: the last reading ended at {end}, the high watermark is {log.high_watermark}")
+            found.add(
+                f"{partition}: the final read ended at offset {end}, but the high watermark is {log.high_watermark}"
+            )
         replicas = by_partition.get(partition, [])
         read = fingerprints(log.rows()) if any(replica.given is not None for replica in replicas) else {}
         for replica in replicas:
             if replica.end < end:
-                found.add(f"{partition}: node {replica.node} ends at {replica.end}, the last reading at {end}")
+                found.add(
+                    f"{partition}: the log of node {replica.node} ends at offset {replica.end}, but the final read "
+                    f"ended at {end}"
+                )
             if replica.given is not None:
                 _same_records(found, f"{partition}: node {replica.node}", replica.given, read, log.start)
     return found
@@ -330,4 +340,4 @@ def _same_records(found: Findings, where: str, given: Mapping[int, str], read: M
             found.examined += 1
             if given.get(first) != read.get(first):
                 last = first + TOGETHER - 1
-                found.add(f"{where} gives other records at offsets {first} to {last} than the last reading")
+                found.add(f"{where} serves records at offsets {first} to {last} that differ from the final read")

@@ -40,4 +40,6 @@ def judge_time(history: History, found: Findings, said: str, begin: int, end: in
     if (end - begin) / 1e6 > bound + STALLS_COUNT * stalled:
         found.add(said)
     else:
-        found.unclear.append(f"{said}, but this machine stalled for {stalled:.1f} s meanwhile: it was too slow to tell")
+        found.unclear.append(
+            f"{said}, but this machine stalled for {stalled:.1f} s in that time, so the result is inconclusive"
+        )

@@ -143,6 +143,6 @@ def _ids_are_unique(history: History, found: Findings) -> None:
         for name, identity in operation.topics.items():
             found.examined += 1
             if names.setdefault(identity, name) != name:
-                found.add(f"topics {names[identity]} and {name} have one id, {identity}")
+                found.add(f"topics {names[identity]} and {name} have the same id, {identity}")
             if operation.action == "create" and made.setdefault(identity, operation) is not operation:
-                found.add(f"two creations of topic {name} were given one id, {identity}")
+                found.add(f"two creations of topic {name} returned the same id, {identity}")

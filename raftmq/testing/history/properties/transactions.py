@@ -23,11 +23,14 @@ def transaction_atomicity(history: History) -> Findings:
         missing = [value for value in transaction.stored if value not in there]
         seen = [value for value in (*transaction.stored, *transaction.in_doubt) if value in there]
         if transaction.outcome is Outcome.OK and missing:
-            found.add(f"{transaction.name} was committed, and lacks {_texts(history, missing)}")
+            found.add(f"{transaction.name} was committed, but {_texts(history, missing)} cannot be read")
         elif transaction.outcome is Outcome.FAIL and seen:
-            found.add(f"{transaction.name} was not committed, and {_texts(history, seen)} can be read")
+            found.add(f"{transaction.name} was not committed, but {_texts(history, seen)} can be read")
         elif seen and missing:
-            found.add(f"{transaction.name}: {_texts(history, seen)} can be read, and {_texts(history, missing)} cannot")
+            found.add(
+                f"{transaction.name} is partly visible: {_texts(history, seen)} can be read, but "
+                f"{_texts(history, missing)} cannot"
+            )
     return found
 
 

@@ -34,12 +34,14 @@ class NewestOfEachKey(Invariant):
         entries = [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
         log = [Keyed.of(offset, record) for offset, record, _ in stored(entries)]
         lost = set(oracle.keyed).difference(log)
-        self.require(not lost, f"{sorted(lost)[:1]} was acknowledged, and is not in the log")
+        self.require(not lost, f"{sorted(lost)[:1]} was acknowledged, but is not in the log")
         for read in oracle.keyed_reads:
             oracle.counts["records that compaction had removed before a read"] += self._check(read, log, history)
         newest = {record.key: record.value for record in log}
         wanted = {key: value for key, value in newest.items() if value is not None}
-        self.require(oracle.table == wanted, f"a table has {oracle.table}, the log {wanted}")
+        self.require(
+            oracle.table == wanted, f"the table holds {oracle.table}, but the log's latest values are {wanted}"
+        )
 
     def _check(self, read: KeyedRead, log: list[Keyed], history: History) -> int:
         """Check one read against the full log, and return the number of records that it skipped."""

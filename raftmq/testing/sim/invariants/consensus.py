@@ -27,7 +27,9 @@ class ElectionSafety(Invariant):
         if sight.role is Role.LEADER:
             first = self._leaders.setdefault((sight.group_id, sight.term), sight.group.me)
             if first != sight.group.me:
-                self.violated(f"group {sight.group_id}, term {sight.term} is led by {first} and by {sight.group.me}")
+                self.violated(
+                    f"group {sight.group_id} has two leaders in term {sight.term}: {first} and {sight.group.me}"
+                )
 
 
 class LeaderAppendOnly(Invariant):
@@ -41,8 +43,8 @@ class LeaderAppendOnly(Invariant):
             assert sight.before is not None
             if sight.kept < sight.before.last:
                 self.violated(
-                    f"{sight.group.me} leads group {sight.group_id} in term {sight.term}, and its log, which ended at "
-                    f"{sight.before.last}, is the same only up to {sight.kept}"
+                    f"{sight.group.me} leads group {sight.group_id} in term {sight.term}, but its log, which ended at "
+                    f"index {sight.before.last}, changed after index {sight.kept}"
                 )
 
 
@@ -72,7 +74,7 @@ class LogMatching(Invariant):
         for index in range(sight.group.row.raft_start, sight.last + 1):
             entry = sight.group.entry(LogIndex(index))
             if entry is not None and entry.chain != sight.chains[index]:
-                self.violated(f"group {sight.group_id}: entry {index} has become another on {sight.group.me}")
+                self.violated(f"group {sight.group_id}: entry {index} has changed on {sight.group.me}")
 
 
 class LeaderCompleteness(Invariant):
@@ -123,7 +125,8 @@ class StateMachineSafety(Invariant):
             if index < len(committed):
                 if committed[index] != sight.chains[index]:
                     self.violated(
-                        f"group {sight.group_id}: {sight.group.me} commits another entry {index} than was before"
+                        f"group {sight.group_id}: {sight.group.me} commits an entry {index} that differs from the one "
+                        "committed before"
                     )
             else:
                 committed.append(sight.chains[index])
@@ -145,8 +148,8 @@ class StateMachineSafety(Invariant):
         if first != rows:
             others = {(kind.name, key) for kind, key, _ in set(rows) ^ set(first)}
             self.violated(
-                f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me} has other rows "
-                f"than were seen before: {sorted(others)}"
+                f"group {sight.group_id} at applied index {machine.applied_index}: the state of {sight.group.me} "
+                f"differs from that seen before, in the rows {sorted(others)}"
             )
 
 
@@ -179,10 +182,12 @@ class Commit(Invariant):
     def saw(self, sight: ReplicaObservation) -> None:
         applied = sight.group.machine.applied_index
         if not applied <= sight.commit <= sight.last:
-            self.violated(f"{sight}: {applied} <= {sight.commit} <= {sight.last}")
+            self.violated(
+                f"{sight}: applied <= commit <= last index does not hold: {applied} <= {sight.commit} <= {sight.last}"
+            )
         before = sight.before
         if before is not None and before.process is sight.process and sight.commit < before.commit:
-            self.violated(f"{sight}: commit fell from {before.commit} to {sight.commit}")
+            self.violated(f"{sight}: the commit index decreased from {before.commit} to {sight.commit}")
         if sight.role is Role.LEADER and before is not None and sight.was_leader and sight.commit > before.commit:
             self._durable_on_majority(sight)
 
@@ -241,7 +246,8 @@ class OneVote(Invariant):
         first = self._votes.setdefault((group, message.source, message.term), candidate)
         if first != candidate:
             self.violated(
-                f"group {group}: {message.source} votes in term {message.term} for {candidate}, after {first}"
+                f"group {group}: {message.source} votes in term {message.term} for {candidate}, after voting for "
+                f"{first}"
             )
 
 
@@ -260,7 +266,7 @@ class TermsNeverFall(Invariant):
     def saw(self, sight: ReplicaObservation) -> None:
         before = sight.before
         if before is not None and before.process is sight.process and sight.term < before.term:
-            self.violated(f"group {sight.group_id}: {before.term} -> {sight.term}")
+            self.violated(f"group {sight.group_id}: the term decreased from {before.term} to {sight.term}")
 
     def booted(self, process: NodeProcess) -> None:
         assert process.node_core is not None
@@ -268,7 +274,8 @@ class TermsNeverFall(Invariant):
             spoken = self._reported.get((group_id, group.me), 0)
             self.require(
                 group.node.term >= spoken,
-                f"group {group_id}: {group.me} starts in term {group.node.term}, it has spoken in term {spoken}",
+                f"group {group_id}: {group.me} starts in term {group.node.term}, but has already sent messages in term "
+                f"{spoken}",
             )
 
     def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
@@ -301,7 +308,7 @@ class DurableFirst(Invariant):
             if message.granted and row is not None and row.hard_state.term == message.term:
                 self.require(
                     row.hard_state.vote == message.target,
-                    f"group {group}: {message.source} sends a vote for {message.target}, its disk says "
+                    f"group {group}: {message.source} sends a vote for {message.target}, but the vote on its disk is "
                     f"{row.hard_state.vote}",
                 )
 
@@ -309,7 +316,7 @@ class DurableFirst(Invariant):
         row = process.node.durable.rows.get(group)
         if row is None or row.hard_state.term < message.term:
             self.violated(
-                f"group {group}: {message.source} speaks in term {message.term}, its disk says "
+                f"group {group}: {message.source} sends a message in term {message.term}, but the term on its disk is "
                 f"{None if row is None else row.hard_state.term}"
             )
         return row
@@ -320,7 +327,8 @@ class DurableFirst(Invariant):
         held = 0 if row is None else durable.last.get(row.generation, 0)
         if message.match_index > held:
             self.violated(
-                f"group {group}: {message.source} claims to hold entry {message.match_index}, its disk ends at {held}"
+                f"group {group}: {message.source} confirms entry {message.match_index}, but the log on its disk ends "
+                f"at {held}"
             )
 
 

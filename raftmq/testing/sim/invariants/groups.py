@@ -36,7 +36,8 @@ class OnlyGrowing(Invariant):
         for (name, key), offset in before.items():
             self.require(
                 now.get((name, key), offset) >= offset,
-                f"{name}, {key}: {offset} at entry {index}, {now.get((name, key))} at {machine.applied_index}",
+                f"{name}, {key}: the committed offset was {offset} at entry {index}, but is {now.get((name, key))} at "
+                f"entry {machine.applied_index}",
             )
         self._applied[sight.group_id] = machine.applied_index, now
 
@@ -54,10 +55,11 @@ class OneOwner(Invariant):
             for key, owner in group.owners.items():
                 self.require(
                     owner.member_id in group.members and owner.since <= group.epoch,
-                    f"{name}: {key} is owned by {owner}, of members {sorted(group.members)} in epoch {group.epoch}",
+                    f"{name}: {key} is owned by {owner}, but the group has the members {sorted(group.members)} in "
+                    f"epoch {group.epoch}",
                 )
             unknown = sorted({member for member in group.target.values() if member not in group.members})
-            self.require(not unknown, f"{name}: {unknown} are to read, and are no members")
+            self.require(not unknown, f"{name}: the target assignment includes {unknown}, which are not members")
 
 
 State = list[tuple[object, ...]]
@@ -85,7 +87,10 @@ class EqualGroups(Invariant):
             states[machine.applied_index] = state
             rows, again = machine.all_rows(), GroupsMachine()
             again.restore(rows)
-            self.require(_state(again) == state and again.all_rows() == rows, f"{where} would be restored to another")
+            self.require(
+                _state(again) == state and again.all_rows() == rows,
+                f"{where} has a different state after saving and restoring it",
+            )
         else:
             self.require(first == state, f"{where} has {state}, not {first}")
 

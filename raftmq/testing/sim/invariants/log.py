@@ -39,8 +39,8 @@ class ReceiptedEntry(Invariant):
             entry = history.entry(LogIndex(operation.log_index))
             if not entry.base_offset <= operation.offset < entry.next_offset:
                 self.violated(
-                    f"{operation.partition}: {operation.value!r} was acknowledged at offset {operation.offset}, and "
-                    f"entry {entry.index} ends at {entry.next_offset}"
+                    f"{operation.partition}: {operation.value!r} was acknowledged at offset {operation.offset}, which "
+                    f"is not in entry {entry.index}, which ends at {entry.next_offset}"
                 )
 
 
@@ -69,8 +69,9 @@ class ProducerSequences(Invariant):
         is_numbered = not header.flags & (FLAG_CONTROL | FLAG_UNNUMBERED)
         if header.producer_epoch < epoch or (is_numbered and header.first_sequence != wanted):
             self.violated(
-                f"group {sight.group_id}: entry {entry.index} of producer {header.producer_id} is epoch "
-                f"{header.producer_epoch}, sequence {header.first_sequence}, after epoch {epoch} up to {following}"
+                f"group {sight.group_id}: entry {entry.index} of producer {header.producer_id} has epoch "
+                f"{header.producer_epoch} and sequence {header.first_sequence}, but follows epoch {epoch} with next "
+                f"sequence {following}"
             )
         self._last[sight.group_id, header.producer_id] = header.producer_epoch, wanted + header.count * is_numbered
 
@@ -87,7 +88,8 @@ class CommittedEpochs(Invariant):
         newest = self._newest.get(sight.group_id, Term(0))
         if entry.term != newest:
             self.require(
-                entry.term > newest, f"group {sight.group_id}: entry {entry.index} is of {entry.term}, after {newest}"
+                entry.term > newest,
+                f"group {sight.group_id}: entry {entry.index} has term {entry.term}, after term {newest}",
             )
             self._newest[sight.group_id] = entry.term
 
@@ -116,7 +118,7 @@ class BatchesWhole(Invariant):
             records = decode_records(header, entry.payload)
             if len(records) != header.count or not fits_entry(header, entry.version, entry.count):
                 self.violated(
-                    f"group {sight.group_id}: entry {entry.index} has {len(records)} records, its header says "
+                    f"group {sight.group_id}: entry {entry.index} has {len(records)} records, but its header counts "
                     f"{header.count}"
                 )
 
@@ -148,20 +150,21 @@ class LogStart(Invariant):
         before, log_start = sight.before, sight.log_start
         if before is not None and before.process is sight.process:
             if log_start < before.log_start:
-                self.violated(f"{sight}: the log start fell to {log_start}")
+                self.violated(f"{sight}: the log start offset decreased to {log_start}")
             if before.generation == sight.generation and sight.start < before.start:
-                self.violated(f"{sight}: the first entry fell to {sight.start}")
+                self.violated(f"{sight}: the index of the first entry decreased to {sight.start}")
         if log_start > self._newest.get(sight.group_id, 0):
             self._newest[sight.group_id] = log_start
             self._judge(sight, log_start)
         if not (replica.row.anchor.offset <= machine.whole_from and log_start <= machine.next_offset):
             self.violated(
-                f"{sight}: entries from offset {replica.row.anchor.offset} on, compacted before {machine.whole_from}, "
-                f"reads from {log_start} on, "
-                f"the end at {machine.next_offset}"
+                f"{sight}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends at "
+                f"{machine.whole_from}, the log start is {log_start}, and the end is {machine.next_offset}"
             )
         if sight.start > machine.applied_index + 1:
-            self.violated(f"{sight}: begins at {sight.start}, applied {machine.applied_index}")
+            self.violated(
+                f"{sight}: the log begins at index {sight.start}, but the applied index is only {machine.applied_index}"
+            )
 
     def ended(self, operation: Operation) -> None:
         if isinstance(operation, OutOfRange):
@@ -169,8 +172,8 @@ class LogStart(Invariant):
             self.require(
                 operation.offset < operation.start <= operation.end
                 and (group is None or operation.start <= self._newest.get(group, 0)),
-                f"{operation.partition}: a read at {operation.offset} is answered that the log is "
-                f"[{operation.start}, {operation.end}], it starts at {self._newest.get(group or GroupId(0))}",
+                f"{operation.partition}: a read at offset {operation.offset} was rejected with the bounds "
+                f"[{operation.start}, {operation.end}], but the log starts at {self._newest.get(group or GroupId(0))}",
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
@@ -190,7 +193,10 @@ class LogStart(Invariant):
                 asked = min(command.log_start_offset, entry.base_offset)
                 self._expect_allowed(sight, history, entry, asked)
         self._trimmed[sight.group_id] = max(applied, judged), asked
-        self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
+        self.require(
+            log_start <= asked,
+            f"{sight}: the log start offset is {log_start}, but the log's trim entries allow only {asked}",
+        )
 
     def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
         """Check that the topic's retention settings allowed deleting the records below offset `start`.
@@ -213,9 +219,9 @@ class LogStart(Invariant):
             if 0 < settings.retention_bytes <= left:
                 return
         self.violated(
-            f"{topic.name}, group {sight.group_id}: entry {trim.index} removes what is before {start}, the last of it "
-            f"{trim.wall_ms - last.wall_ms} ms old, and leaves {left} bytes; {settings.retention_ms} ms (0: any age) "
-            f"and {settings.retention_bytes} bytes (0: any size) are to be kept"
+            f"{topic.name}, group {sight.group_id}: entry {trim.index} deletes the records before offset {start}, the "
+            f"newest of which is {trim.wall_ms - last.wall_ms} ms old, and leaves {left} bytes; the retention is "
+            f"{settings.retention_ms} ms and {settings.retention_bytes} bytes (0 means no limit)"
         )
 
     def _group(self, partition: Partition) -> GroupId | None:
@@ -253,7 +259,8 @@ class Receipts(Invariant):
         group, count = found
         self.require(
             2 * len(operation.replicas) > count,
-            f"{operation.partition}: {operation.value!r} is acknowledged on nodes {operation.replicas} of {count}",
+            f"{operation.partition}: {operation.value!r} was acknowledged by nodes {operation.replicas}, which are not "
+            f"a majority of {count}",
         )
         for number in operation.replicas:
             node = self._nodes[number]
@@ -277,8 +284,8 @@ class Receipts(Invariant):
 
 
 class WithinDepth(Invariant):
-    """L16: a partition's backlog of unprocessed records stays within the topic's limit, as measured by the leader when
-    it accepted each batch.
+    """L16: a partition's backlog of unprocessed records stays within the topic's limit, measured by the state that the
+    leader had applied when it accepted each batch.
 
     Records that are rejected or dropped because of the limit are counted by the nodes that did so. (The property
     no-phantom checks that a rejected record is never read.) Exceptions: when the oldest records are dropped, those that
@@ -300,11 +307,12 @@ class WithinDepth(Invariant):
         dropped = reasons.count(OverflowDropped.reason)
         self.require(
             dropped <= final.dropped,
-            f"{plan}: by their errors {dropped} records were dropped, nodes have counted {final.dropped}",
+            f"{plan}: producers got errors for {dropped} dropped records, but the nodes counted {final.dropped}",
         )
         self.require(
             plan.overflow == "block" or final.calls_refused <= 2 * final.refused,
-            f"{plan}: {final.calls_refused} calls were refused, nodes have counted {final.refused} records",
+            f"{plan}: {final.calls_refused} calls were rejected, but the nodes counted only {final.refused} rejected "
+            "records",
         )
         if plan.overflow == "drop_oldest" and not final.forgets:
             self._check_dropped(plan, final)
@@ -318,5 +326,6 @@ class WithinDepth(Invariant):
             skipped = sum(group.state.counters[QueueCounter.SKIPPED] for group in judged.groups.values())
             self.require(
                 skipped <= final.dropped,
-                f"{plan}: {judged.history.name} lacks {skipped} records, nodes have counted {final.dropped} as dropped",
+                f"{plan}: {judged.history.name} skipped {skipped} records, but the nodes counted only {final.dropped} "
+                "as dropped",
             )

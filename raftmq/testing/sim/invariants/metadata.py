@@ -57,13 +57,17 @@ class Topics(Invariant):
             elif isinstance(event, events.TopicDeleted):
                 name = self._there.pop(event.topic_id, None)
                 self.require(
-                    name is not None, f"topic id {event.topic_id} is deleted at {entry.index}, and is not there"
+                    name is not None, f"topic id {event.topic_id} is deleted at index {entry.index}, but does not exist"
                 )
                 self._happened["delete", name or ""].append(entry.index)
 
     def _created(self, event: events.TopicCreated, index: LogIndex) -> None:
         first = self._topics.setdefault(event.topic_id, (index, event.name))
-        self.require(first == (index, event.name), f"topic id {event.topic_id} is {event.name} at {index}, was {first}")
+        self.require(
+            first == (index, event.name),
+            f"topic id {event.topic_id} is assigned to {event.name} at index {index}, but was already assigned: "
+            f"{first}",
+        )
         self._number(event.partitions, index)
         self._there[event.topic_id] = event.name
         self._happened["create", event.name].append(index)
@@ -71,7 +75,10 @@ class Topics(Invariant):
     def _number(self, partitions: Iterable[events.PartitionAssigned], index: LogIndex) -> None:
         for partition in partitions:
             at = self._groups.setdefault(partition.group, index)
-            self.require(at == index, f"group {partition.group} is created at {index}, and was at {at}")
+            self.require(
+                at == index,
+                f"group {partition.group} is created at index {index}, but was already created at index {at}",
+            )
 
     def ended(self, operation: Operation) -> None:
         if isinstance(operation, TopicChange) and operation.answer is Answer.PENDING:
@@ -82,7 +89,9 @@ class Topics(Invariant):
             self._compare(action, name, asked)
         for node in final.nodes:
             there = {topic.topic_id: topic.name for topic in node.core.controller.image.topics.values()}
-            self.require(there == self._there, f"node {node.number} has topics {there}, the log says {self._there}")
+            self.require(
+                there == self._there, f"node {node.number} has the topics {there}, but the log has {self._there}"
+            )
 
     def _compare(self, action: str, name: str, asked: list[tuple[LogIndex, TopicChange]]) -> None:
         happened = self._happened[action, name]
@@ -91,17 +100,17 @@ class Topics(Invariant):
             times, clients = sum(at > since for at in happened), sum(other >= since for other, _ in answered)
             self.require(
                 times >= clients,
-                f"{clients} clients that asked after entry {since} were answered that they did it: {action} {name}, "
-                f"which happened {times} times",
+                f"{clients} clients that asked after entry {since} were told that '{action} {name}' succeeded, but it "
+                f"happened {times} times",
             )
             self.require(
                 not change.topic_id or self._topics.get(change.topic_id, (0, ""))[1] == name,
-                f"{name} was created as topic id {change.topic_id}, which the log does not say",
+                f"{name} was reported as created with topic id {change.topic_id}, but the log has no such creation",
             )
         possible = sum(change.answer is not Answer.FAILED for _, change in asked)
         self.require(
             len(happened) <= possible,
-            f"{action} {name} happened at {happened}, and only {possible} were not answered that it surely did not",
+            f"'{action} {name}' happened at the indexes {happened}, but only {possible} requests can have succeeded",
         )
 
 
@@ -126,7 +135,10 @@ class ToldLeaders(Invariant):
             node, term = answered
             first = self._leaders.setdefault((sight.group_id, term), node)
             if first != node:
-                self.violated(f"group {sight.group_id}, term {term}: {sight.process.name} says {node}, was {first}")
+                self.violated(
+                    f"group {sight.group_id}, term {term}: {sight.process.name} reports the leader {node}, but {first} "
+                    "was reported before"
+                )
             reporter = sight.process.name, sight.group_id
             newest = self._reported.get(reporter)
             if term != newest:
@@ -150,7 +162,7 @@ class DeletedStays(Invariant):
             for group_id in node.core.replicas.groups:
                 self.require(
                     group_id == CONTROLLER_GROUP or group_id in known,
-                    f"node {node.number} holds group {group_id}, which is in no topic",
+                    f"node {node.number} holds group {group_id}, which belongs to no topic",
                 )
 
 
@@ -170,7 +182,10 @@ class Incarnations(Invariant):
     def booted(self, process: NodeProcess) -> None:
         info = process.info
         first = self._processes.setdefault((info.store, info.boot), process)
-        self.require(first is process, f"{process.name} is start {info.boot} of disk {info.store}, as {first.name} was")
+        self.require(
+            first is process,
+            f"{process.name} has boot count {info.boot} on disk {info.store}, the same as {first.name}",
+        )
 
     def final(self, final: Final) -> None:
         for node in final.nodes:
@@ -179,8 +194,8 @@ class Incarnations(Invariant):
             info = node.process.info
             self.require(
                 known.id.store == info.store and known.boot_count <= info.boot,
-                f"{node.process.name} is start {info.boot} of disk {info.store}, the metadata says "
-                f"{known.boot_count} of {known.id.store}",
+                f"{node.process.name} has boot count {info.boot} on disk {info.store}, but the metadata has boot count "
+                f"{known.boot_count} on disk {known.id.store}",
             )
 
 

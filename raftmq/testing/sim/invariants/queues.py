@@ -61,8 +61,8 @@ class ExclusiveToken(Invariant):
                 self.require(
                     (settlement.kind in accepted) == (settlement.outcome is Outcome.OK),
                     f"{judged.history.name}, {settlement.partition} offset {settlement.offset} under lease "
-                    f"{settlement.lease}: a worker was answered {settlement.outcome.name} of {settlement.kind}, the "
-                    f"log has {sorted(accepted)}",
+                    f"{settlement.lease}: a worker's {settlement.kind} had the outcome {settlement.outcome.name}, but "
+                    f"the log accepted {sorted(accepted)}",
                 )
 
 
@@ -122,7 +122,8 @@ class NoVanish(Invariant):
                 or offset in group.removed
                 or (offset in group.dropped and settings.at_overflow == "drop")
                 or (judged.can_skip and offset < truth.gone_below),
-                f"{judged.history.name}, {partition} offset {offset}: it is done, and no worker acknowledged it",
+                f"{judged.history.name}, {partition} offset {offset}: the message is done, but no worker acknowledged "
+                "it",
             )
 
 
@@ -152,8 +153,8 @@ class Attempts(Invariant):
                 granted = None if group is None else group.attempts.get((delivery.lease, delivery.offset))
                 self.require(
                     delivery.attempt == granted,
-                    f"{judged.history.name}, {delivery}: lease {delivery.lease} has attempt {delivery.attempt}, by "
-                    f"the log it is {granted}",
+                    f"{judged.history.name}, {delivery}: lease {delivery.lease} was delivered as attempt "
+                    f"{delivery.attempt}, but the log makes it attempt {granted}",
                 )
 
 
@@ -225,7 +226,8 @@ class OnePlace(Invariant):
         rows = total.digest()
         self.require(
             self._rows.setdefault((replica.id, machine.applied_index), rows) == rows,
-            f"group {replica.id} at applied index {machine.applied_index}: {replica.me} has another state",
+            f"group {replica.id} at applied index {machine.applied_index}: the state of {replica.me} differs from that "
+            "seen before",
         )
 
 
@@ -244,7 +246,10 @@ class KeyOrder(Invariant):
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 for offset, later in group.overtaken.items():
-                    self.violated(f"{judged.history.name}, {partition} offset {offset}: {later} was done before it")
+                    self.violated(
+                        f"{judged.history.name}, {partition} offset {offset}: the later offset {later} with the same "
+                        "key was done before it"
+                    )
 
 
 KEYS_ENOUGH = 10_000
@@ -292,9 +297,14 @@ class EffectivelyOnce(Invariant):
     def _is_published(self, results: PublishedResults, found: Offsets) -> bool:
         at = [found.get((results.partition, value)) for value in results.values]
         if at[0] is None:
-            self.require(at.count(None) == len(at), f"{results}: only a part of it is published, at {at}")
+            self.require(
+                at.count(None) == len(at), f"{results}: only some of the output records are published, at offsets {at}"
+            )
             return False
-        self.require(at == list(range(at[0], at[0] + len(at))), f"{results}: it is published in pieces, at {at}")
+        self.require(
+            at == list(range(at[0], at[0] + len(at))),
+            f"{results}: the output records are not contiguous, at offsets {at}",
+        )
         return True
 
     def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
@@ -304,7 +314,8 @@ class EffectivelyOnce(Invariant):
         said = sorted((op.lease, offset) for op in settles for offset in op.offsets)
         self.require(
             behind == first + len(results.values) and said == sorted(results.claims),
-            f"{results}: it is published at offset {first}, together with settlements on {said}",
+            f"{results}: the output is published at offset {first}, in an entry that settles the (lease, offset) pairs "
+            f"{said}",
         )
 
     def _check_once(
@@ -320,13 +331,17 @@ class EffectivelyOnce(Invariant):
             era = group.lives[lease, offset].era
             acked = group.acked.get((offset, era), (0, b""))
             self.require(
-                acked[0] == lease, f"{results}: it is published, and offset {offset} was acknowledged under {acked[0]}"
+                acked[0] == lease,
+                f"{results}: the output is published, but offset {offset} was acknowledged under lease {acked[0]}",
             )
             published[where, offset, era] = lease
         era = group.lives[results.claims[0]].era
         for key in results.keys:
             forgets = judged.plan.settings.processed_keys_max < KEYS_ENOUGH
-            self.require(forgets or (where, era, key) not in keys, f"{results}: the work {key!r} has a result already")
+            self.require(
+                forgets or (where, era, key) not in keys,
+                f"{results}: output was already published for the deduplication key {key!r}",
+            )
             keys.add((where, era, key))
 
     def _check_closed(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
@@ -335,8 +350,8 @@ class EffectivelyOnce(Invariant):
             group = judged.groups[where]
             self.require(
                 era != group.seeks or offset not in group.state.open,
-                f"{judged.history.name}, {where} offset {offset}: its result was published under lease {lease}, and it "
-                f"is not done",
+                f"{judged.history.name}, {where} offset {offset}: its output was published under lease {lease}, but "
+                "the message is not done",
             )
 
     def _check_all(
@@ -352,8 +367,8 @@ class EffectivelyOnce(Invariant):
             for (offset, era), (lease, key) in acked.items():
                 self.require(
                     offset in results or (where, offset, era) in published or (where, key) in works,
-                    f"{judged.history.name}, {where} offset {offset}: it was acknowledged under lease {lease}, and "
-                    f"nothing was published",
+                    f"{judged.history.name}, {where} offset {offset}: the message was acknowledged under lease "
+                    f"{lease}, but nothing was published",
                 )
 
 
@@ -378,7 +393,7 @@ class DeadLetters(Invariant):
                     if group is not None:
                         known |= self._check(judged, partition, group, final)
         unknown = sorted(final.letters.keys() - known)
-        self.require(not unknown, f"{unknown[:1]}: it was never parked, and is among the dead letters")
+        self.require(not unknown, f"{unknown[:1]}: the message was never parked, but is among the dead letters")
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
         where, copied = named(partition), set[LetterOf]()
@@ -386,13 +401,16 @@ class DeadLetters(Invariant):
         for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
             of = LetterOf(judged.history.name, where, offset)
             letters = final.letters.get(of, [])
-            self.require(letters or offset not in group.state.parked.offsets, f"{of}: it is parked, and was not copied")
+            self.require(
+                letters or offset not in group.state.parked.offsets,
+                f"{of}: the message is parked, but was not copied to the dead-letter topic",
+            )
             said, most = group.routed[offset], group.parkings[offset]
             alone = [] if judged.plan.settings.dead_letter_exchange else letters
             self.require(
                 said <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,
-                f"{of}: it was parked {most} times, said to be copied {said} times, and copied {len(letters)} times: "
-                f"{letters}",
+                f"{of}: the message was parked {most} times, recorded as copied {said} times, and copied "
+                f"{len(letters)} times: {letters}",
             )
             original = originals[offset]
             for letter in letters:
@@ -401,7 +419,8 @@ class DeadLetters(Invariant):
                     and (letter.attempts > 0 or letter.reason in UNWORKED)
                     and letter.failures <= letter.attempts
                     and letter.reason,
-                    f"{of}: the copy is {letter}, the message {original.key!r}: {original.value!r}",
+                    f"{of}: the dead letter {letter} does not match the original message {original.key!r}: "
+                    f"{original.value!r}",
                 )
             copied.add(of)
         return copied
@@ -427,11 +446,20 @@ class Limits(Invariant):
         settings = judged.plan.settings
         for offset, wall_ms in group.aged.items():
             age_ms = wall_ms - truth.appended[offset]
-            self.require(0 < settings.message_ttl_ms <= age_ms, f"{where} offset {offset}: it expired at {age_ms} ms")
+            self.require(
+                0 < settings.message_ttl_ms <= age_ms,
+                f"{where} offset {offset}: the message expired at an age of {age_ms} ms, which its time to live does "
+                "not allow",
+            )
         if not settings.max_depth_bytes:
-            self.require(group.kept <= {settings.max_depth_records}, f"{where}: only {sorted(group.kept)} were kept")
+            self.require(
+                group.kept <= {settings.max_depth_records},
+                f"{where}: overflows kept {sorted(group.kept)} messages, which is not the backlog limit",
+            )
         self.require(group.kept_bytes <= {settings.max_value_bytes}, f"{where}: {sorted(group.kept_bytes)} bytes kept")
-        self.require(group.sizes.items() <= truth.sizes.items(), f"{where}: the sizes of its values are wrong")
+        self.require(
+            group.sizes.items() <= truth.sizes.items(), f"{where}: the group's value sizes differ from those in the log"
+        )
         for offset, wall_ms in group.first_granted.items():
             early_ms = truth.due_ms(offset, settings.delay_ms) - wall_ms
             self.require(early_ms <= 0, f"{where} offset {offset}: it was delivered {early_ms} ms before it was due")
@@ -443,12 +471,13 @@ class Limits(Invariant):
         for (offset, life), deliveries in group.exhausted.items():
             self.require(
                 deliveries >= settings.deliveries_max * (1 + life.drives),
-                f"{where} offset {offset}: it was parked for too many deliveries after {deliveries}",
+                f"{where} offset {offset}: the message was parked for too many deliveries after only {deliveries}",
             )
         for (lease, offset), attempt in group.attempts.items() if settings.deliveries_max else ():
             self.require(
                 attempt <= settings.deliveries_max * (1 + group.lives[lease, offset].drives),
-                f"{where} offset {offset}: lease {lease} is its delivery {attempt}",
+                f"{where} offset {offset}: lease {lease} is delivery number {attempt}, which exceeds the delivery "
+                "limit",
             )
 
 
@@ -466,7 +495,10 @@ class OneActiveWorker(Invariant):
             for delivery in judged.history.deliveries if judged.plan.settings.single_active_worker else ():
                 others = judged.groups[delivery.partition].beside[delivery.lease]
                 active = [name for name in others if final.oracle.left_at.get(name, NEVER) > delivery.time]
-                self.require(not active, f"{judged.history.name}, {delivery}: {sorted(active)} had messages, too")
+                self.require(
+                    not active,
+                    f"{judged.history.name}, {delivery}: the workers {sorted(active)} held messages at the same time",
+                )
 
 
 class OwnLeases(Invariant):

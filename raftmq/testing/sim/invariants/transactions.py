@@ -57,7 +57,9 @@ class StableEnd(Invariant):
                 known.open.setdefault(header.producer_id, entry.base_offset)
         known.ends.append(min(known.open.values(), default=entry.next_offset))
         if known.ends[-1] < known.ends[-2]:
-            self.violated(f"group {sight.group_id}: entry {entry.index} takes readers back to {known.ends[-1]}")
+            self.violated(
+                f"group {sight.group_id}: entry {entry.index} moves the last stable offset back to {known.ends[-1]}"
+            )
 
     def saw(self, sight: ReplicaObservation) -> None:
         machine, known = sight.group.machine, self._partitions.get(sight.group_id)
@@ -66,8 +68,8 @@ class StableEnd(Invariant):
         stable = known.ends[machine.applied_index]
         if machine.last_stable_offset != stable:
             self.violated(
-                f"{sight} has applied {machine.applied_index} and lets readers read up to "
-                f"{machine.last_stable_offset}, not {stable}"
+                f"{sight} has the last stable offset {machine.last_stable_offset} at applied index "
+                f"{machine.applied_index}; expected {stable}"
             )
 
 
@@ -107,7 +109,7 @@ class Decisions(Invariant):
         self._ends.add((last.producer_id, last.epoch_after, last.number, last.commit))
         if last.epoch_after > last.epoch or last.number:
             first = self._decided.setdefault((last.producer_id, last.epoch, last.number), last.commit)
-            self.require(first == last.commit, f"{last} was decided otherwise before")
+            self.require(first == last.commit, f"{last} contradicts an earlier decision for this transaction")
 
     def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
@@ -118,7 +120,7 @@ class Decisions(Invariant):
 
     def final(self, final: Final) -> None:
         for end, where in self._found.items():
-            self.require(end in self._ends, f"{where} ends a transaction as {end}, which nobody has decided")
+            self.require(end in self._ends, f"{where} ends a transaction as {end}, but no coordinator decided that")
 
 
 class EqualCoordinators(Invariant):
@@ -146,7 +148,7 @@ class EqualCoordinators(Invariant):
                 again.transactions == state
                 and sorted(again.unsettled) == sorted(machine.unsettled)
                 and again.all_rows() == rows,
-                f"{sight} would be restored to another state at {machine.applied_index}",
+                f"{sight} has a different state after saving and restoring it at index {machine.applied_index}",
             )
         else:
             self.require(
@@ -178,9 +180,11 @@ class OneFate(Invariant):
         final.oracle.counts["offsets committed in transactions"] += len(counted)
         for unit in counting:
             lost = [offset for offset, is_sure in unit.offsets.items() if is_sure and offset not in counted]
-            self.require(not lost, f"{unit.name} counts, and its offset {lost} never did")
+            self.require(not lost, f"{unit.name} is committed, but its consumer offsets {lost} never were")
         strange = counted.difference(*(unit.offsets for unit in counting))
-        self.require(not strange, f"offsets {sorted(strange)} have counted, and their transactions do not")
+        self.require(
+            not strange, f"the consumer offsets {sorted(strange)} were committed, but their transactions were not"
+        )
 
     def _check_messages(self, partition: Partition, log: list[LogEntry], counting: list[Unit]) -> int:
         """Check the messages that transactions acknowledged, and return their number."""
@@ -195,8 +199,13 @@ class OneFate(Invariant):
                 if is_sure:
                     first, what = billed.setdefault(offset, unit), f"{partition} offset {offset}"
                     self.require(first is unit, f"{what} is acknowledged by {first.name}, and by {unit.name}")
-                    self.require(offset in done or offset < truth.gone_below, f"{unit.name} counts, {what} is not done")
-        self.require(done <= tried, f"{partition}: {sorted(done - tried)} are done by transactions that do not count")
+                    self.require(
+                        offset in done or offset < truth.gone_below, f"{unit.name} is committed, but {what} is not done"
+                    )
+        self.require(
+            done <= tried,
+            f"{partition}: offsets {sorted(done - tried)} were acknowledged by transactions that were not committed",
+        )
         return len(done)
 
     def _counted_offsets(self) -> set[int]:

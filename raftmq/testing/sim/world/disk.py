@@ -117,7 +117,7 @@ class SimDriver:
             try:
                 found = work()
             except StorageError as error:
-                lost = DataLoss(f"what a reader asked for cannot be read on this node: {error}")
+                lost = DataLoss(f"the requested data cannot be read on this node: {error}")
                 self._process.post(lambda: None if answer.done() else answer.set_exception(lost))
             else:
                 self._process.post(lambda: None if answer.done() else answer.set_result(found))

@@ -73,9 +73,7 @@ class NetworkConditions:
     def __str__(self) -> str:
         odds = {"lost": self.lost, "twice": self.doubled, "overtaken": self.overtaken, "stale": self.stale}
         shares = [f"{name} {share:.0%}" for name, share in odds.items() if share]
-        return (
-            f"of the messages between nodes: {', '.join(shares) or 'none lost'}; of the calls lost {self.call_loss:.0%}"
-        )
+        return f"messages between nodes: {', '.join(shares) or 'none lost'}; calls lost: {self.call_loss:.0%}"
 
     def calm(self) -> None:
         """Turn off all random message faults."""

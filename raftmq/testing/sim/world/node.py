@@ -144,7 +144,7 @@ class SimNode:
         With `silently`, the whole machine goes down, so its connections are not closed.
         """
         process = self.process
-        assert process is not None, f"node {self.number} does not run"
+        assert process is not None, f"node {self.number} is not running"
         process.kill()
         self.process = None
         self._cluster.network.died(process, silently)
@@ -207,7 +207,7 @@ class SimNode:
     @property
     def core(self) -> ObservedCore:
         """The broker core (``NodeCore``) of this node, which must be running and belong to a cluster."""
-        assert self.process is not None, f"node {self.number} does not run"
+        assert self.process is not None, f"node {self.number} is not running"
         return self.process.core
 
     @property
