@@ -224,6 +224,6 @@ def told(error: str) -> str:
             return {"halted": "a replica halts", "cannot follow": "the store's log order"}.get(word, word)
     if error.startswith("queues are not done"):
         return "queues are not done"
-    if error.startswith("not well"):
-        return "not well after the faults"
+    if error.startswith("the cluster has not recovered"):
+        return "no recovery after the faults"
     return error.partition("\n")[0][:60]

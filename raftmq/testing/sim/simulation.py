@@ -263,13 +263,17 @@ class Simulation:
         if self.pairs is not None:
             self.pairs.end()
         limit = HEAL_ELECTIONS * plan.election_ms * 1000 + 5_000_000
-        cluster.expect_well(limit, self._unwell, f"not well {limit // 1000} ms after the faults were over")
+        cluster.expect_well(
+            limit,
+            self._why_not_recovered,
+            f"the cluster has not recovered {limit // 1000} ms after the faults were over",
+        )
         for process, asking in self._asking:
             process.post(asking.cancel)  # a consumer waits for records until it is stopped
         longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
         cluster.expect(longest, lambda: all(task.done() for task in self._running), "the clients did not finish")
         self._rewrite()
-        cluster.expect_well(limit, self._unwell, "not well after the last write")
+        cluster.expect_well(limit, self._why_not_recovered, "the cluster has not recovered after the last write")
         if self.memberships is not None:
             self.memberships.end(limit + 20_000_000)
         if self.transacting is not None:
@@ -277,7 +281,7 @@ class Simulation:
         self.workforce.finish(limit)
         self._judge()
 
-    def _unwell(self) -> str:
+    def _why_not_recovered(self) -> str:
         """Return why the cluster has not recovered, or an empty string if it has."""
         ends: dict[int, tuple[bytes, int]] = {}
         leaders: dict[int, int] = {}
@@ -347,18 +351,20 @@ class Simulation:
                     final.read[partition] = await workload.read_whole(client, *partition)
 
         # An injected write failure may have hit one of the last writes.
-        cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
+        cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the last clients")
         for node_core in cluster.assemblies:
             node_core.keep_everything()  # the final read is checked as a whole
         self.workforce.rest()
-        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be in progress
+        cluster.expect_well(
+            60_000_000, self._why_not_recovered, "the cluster has not recovered before the final read"
+        )  # a trim may be in progress
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read did not finish")
         if self.transacting is not None:
             final.read.update(self.transacting.read(60_000_000))
         if self.compacting is not None:
             self.compacting.end(60_000_000)
         # A change of settings may still have been in flight to a leader.
-        cluster.expect_well(60_000_000, self._unwell, "not well after the final read")
+        cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the final read")
         self._read_logs(final)
         self.workforce.complete(final)
         cluster.checker.full()

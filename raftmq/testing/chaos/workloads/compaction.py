@@ -52,5 +52,5 @@ class Keys:
         wrong = [key for key, values in self._possible.items() if found.get(key) not in values]
         wrong += sorted(found.keys() - self._possible.keys())
         if wrong or not self._possible:
-            text = f"{self._topic}: {len(wrong)} of {len(self._possible)} keys have another value than the newest: "
+            text = f"{self._topic}: {len(wrong)} of {len(self._possible)} keys do not have their newest value: "
             self._load.recorder.write("amiss", message=text + ", ".join(key.decode() for key in wrong[:5]))

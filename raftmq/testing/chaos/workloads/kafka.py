@@ -28,7 +28,11 @@ def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "this workload does not support TLS"
-    return "" if find_spec("confluent_kafka") else "it needs the package confluent-kafka: pip install 'raftmq[chaos]'"
+    return (
+        ""
+        if find_spec("confluent_kafka")
+        else "this workload needs the package confluent-kafka: pip install 'raftmq[chaos]'"
+    )
 
 
 def group_name(number: int) -> str:

@@ -297,6 +297,6 @@ class _Worker:
                 receipt = await message.ack_and_publish(records)
             finally:
                 message.settled()  # otherwise it would count against the prefetch limit until it is redelivered
-            assert receipt is not None, "no key was sent by which the work could be known"
+            assert receipt is not None, "a receipt is missing only if an idempotency key was sent"
             offset = -1 if receipt.base_offset is None else receipt.base_offset
             answer |= {"offset": offset, "epoch": receipt.leader_epoch, "duplicate": receipt.duplicate}
