@@ -26,7 +26,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import PartitionId, ProducerId
 from raftmq.core.records import kafka
 from raftmq.core.records.compression import RAW_SIZE_MAX as RAW_SIZE_MAX
-from raftmq.core.records.compression import check_frame, compress, inflate
+from raftmq.core.records.compression import ZSTD_LEVEL, check_frame, compress, inflate
 from raftmq.core.records.entry import crc32c
 from raftmq.core.records.protobuf_wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from raftmq.core.records.protobuf_wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
@@ -170,7 +170,10 @@ def make_batch(
 
 
 def seal_batch(
-    header: types_pb2.BatchHeader, raw: bytes, codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED
+    header: types_pb2.BatchHeader,
+    raw: bytes,
+    codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED,
+    zstd_level: int = ZSTD_LEVEL,
 ) -> types_pb2.RecordBatch:
     """Build a batch from `raw`, a serialised ``RecordSet``, compressed with `codec` unless that makes it larger.
 
@@ -178,7 +181,7 @@ def seal_batch(
     """
     payload = raw
     if codec != types_pb2.CODEC_UNSPECIFIED:
-        compressed = compress(codec, raw)
+        compressed = compress(codec, raw, zstd_level)
         payload, codec = (compressed, codec) if len(compressed) < len(raw) else (raw, types_pb2.CODEC_UNSPECIFIED)
     header.codec, header.raw_size, header.crc32c = codec, len(raw), crc32c(payload)
     return types_pb2.RecordBatch(header=header, records=payload)

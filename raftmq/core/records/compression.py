@@ -21,7 +21,7 @@ BLOCKS_MAX = 65_536
 this many takes about 10 ms.
 """
 
-_ZSTD_LEVEL = 3
+ZSTD_LEVEL = 3
 _ZSTD_RLE, _ZSTD_RESERVED = 1, 3
 _ZSTD_SIZE_UNKNOWN = (zstandard.CONTENTSIZE_UNKNOWN, 2**64 - 1)
 _KNOWN = (types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4)
@@ -32,10 +32,10 @@ def codec_name(codec: int) -> str:
     return types_pb2.Codec.Name(codec) if codec in types_pb2.Codec.values() else f"codec {codec}"  # type: ignore[arg-type]
 
 
-def compress(codec: types_pb2.Codec.ValueType, raw: bytes) -> bytes:
+def compress(codec: types_pb2.Codec.ValueType, raw: bytes, zstd_level: int = ZSTD_LEVEL) -> bytes:
     """Compress `raw` into one frame whose header declares the uncompressed size."""
     if codec == types_pb2.CODEC_ZSTD:
-        return zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress(raw)
+        return zstandard.ZstdCompressor(level=zstd_level).compress(raw)
     assert codec == types_pb2.CODEC_LZ4, f"{codec_name(codec)} is not for compressing"
     return bytes(lz4.frame.compress(raw, store_size=True))
 
