@@ -15,6 +15,8 @@ BATCH_BYTES = 512 * 1024
 BATCH_RECORDS = 4_096
 """Batches are limited because a node converts a whole batch at once for a Kafka consumer. A record that is larger than
 `BATCH_BYTES` gets a batch of its own."""
+ZSTD_LEVEL = 1
+"""Compression is a large part of a mirror's CPU time, and higher levels gain little on batches of short records."""
 
 
 class Append(NamedTuple):
@@ -66,4 +68,4 @@ def _batch(base_offset: int, offsets: list[int], records: list[bytes], priority:
         for record, offset in zip(record_set.records, offsets, strict=True):
             record.offset_delta = offset - base_offset
         raw = record_set.SerializeToString()
-    return seal_batch(header, raw, types_pb2.CODEC_ZSTD)
+    return seal_batch(header, raw, types_pb2.CODEC_ZSTD, ZSTD_LEVEL)

@@ -192,15 +192,19 @@ def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception 
             where = f"offset {message.offset()} of {partition[0]}/{partition[1]}"
             failure = MirrorError(f"a header name must be valid UTF-8, but the record at {where} has one that is not")
             break
-        timestamp_ms = message.timestamp()[1]
-        if timestamp_ms <= 0:
-            rest += types_pb2.Record(kafka_timestamp_ms=max(timestamp_ms, -1)).SerializeToString()
-            timestamp_ms = 0
         add_offset(message.offset())
-        add_record(encode_with_headers(message.key(), message.value(), rest, timestamp_ms))
+        add_record(encode_with_headers(message.key(), message.value(), rest + _timestamp(message.timestamp()[1])))
     if found.offsets:
         found.end = max(found.end, found.offsets[-1] + 1)
     return found, failure
+
+
+@lru_cache(64)
+def _timestamp(timestamp_ms: int) -> bytes:
+    """Encode a Kafka timestamp as a field of ``Record``. It is cached, because many records share a millisecond."""
+    if timestamp_ms > 0:
+        return b"\x20" + varint(timestamp_ms)
+    return types_pb2.Record(kafka_timestamp_ms=max(timestamp_ms, -1)).SerializeToString()
 
 
 _NO_VALUE = types_pb2.Header(no_value=True).SerializeToString()
