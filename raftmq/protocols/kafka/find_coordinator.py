@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from raftmq.common.auth.rules import is_group_name
+from raftmq.common.auth.rules import Resource, is_group_name
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.image import MetadataImage
@@ -50,7 +50,8 @@ class _Kind:
     topic: str
     ensure_topic: Callable[[int], Awaitable[None]]
     method: Rpc[Any, Any]
-    """A client must be allowed to call this method for a name in order to learn its coordinator."""
+    """A client must be allowed to call this method for a name in order to learn its coordinator. As in Kafka, the
+    permission to describe a group is also enough."""
     request: Callable[[str], Any]
     """Builds the request of `method` for a name."""
     code_of: Callable[[RaftmqError], ErrorCode]
@@ -103,7 +104,8 @@ class FindCoordinatorHandler:
         if not is_group_name(name):
             return _none(kind.bad_name, f"a name {GROUP_NAMES}")
         try:
-            session.authorize(kind.method, kind.request(name))
+            if not (number == GROUP and session.sees(Resource.GROUP, name)):
+                session.authorize(kind.method, kind.request(name))
             if kind.topic not in self._view.controller.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
