@@ -1444,7 +1444,7 @@ class GetServerInfoResponse(_message.Message):
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
       AlterScramCredentials and `User.scram_credentials`;
-      the Mirrors service, and `mirror_source` of topics;
+      the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     """
     boot_count: _builtins.int

@@ -352,6 +352,7 @@ class CommitOffsetsRequest(_message.Message):
     OFFSETS_FIELD_NUMBER: _builtins.int
     REWIND_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    FROM_MIRROR_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
     """Empty for a consumer outside of the group's membership: it may commit while the group has no members."""
@@ -362,6 +363,10 @@ class CommitOffsetsRequest(_message.Message):
     rewind: _builtins.bool
     """Also accept offsets below the committed one, for a member that rereads records. Such commits
     must be sent one at a time, since a late one would move the group back.
+    """
+    from_mirror: _builtins.bool
+    """Set by `raftmq mirror`. Offsets of topics that are not mirrored are rejected with MIRROR_FENCED,
+    so that a delayed request cannot overwrite what consumers commit after a promotion.
     """
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToCommit]:
@@ -382,10 +387,11 @@ class CommitOffsetsRequest(_message.Message):
         offsets: _abc.Iterable[Global___OffsetToCommit] | None = ...,
         rewind: _builtins.bool = ...,
         transaction: _types_pb2.Transaction | None = ...,
+        from_mirror: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "rewind", b"rewind", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_mirror", b"from_mirror", "group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "rewind", b"rewind", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

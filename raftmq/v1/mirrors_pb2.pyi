@@ -101,6 +101,7 @@ class ReportSourceRequest(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
     QUEUE_POSITIONS_FIELD_NUMBER: _builtins.int
+    FAILED_GROUPS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.int
     """As in AppendMirroredRequest."""
@@ -108,6 +109,8 @@ class ReportSourceRequest(_message.Message):
     """Required."""
     source_end_offset: _builtins.int
     """The high watermark of the source partition."""
+    failed_groups: _builtins.int
+    """The number of consumer groups whose committed offsets in this topic could not be copied."""
     @_builtins.property
     def queue_positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueuePosition]:
         """Each of these queue groups restarts at its position, or at the end of the partition if that
@@ -122,10 +125,11 @@ class ReportSourceRequest(_message.Message):
         partition: _builtins.int | None = ...,
         source_end_offset: _builtins.int = ...,
         queue_positions: _abc.Iterable[Global___QueuePosition] | None = ...,
+        failed_groups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition", "queue_positions", b"queue_positions", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "failed_groups", b"failed_groups", "partition", b"partition", "queue_positions", b"queue_positions", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -211,6 +215,7 @@ class MirroredPartition(_message.Message):
     REPORT_AGE_FIELD_NUMBER: _builtins.int
     FENCED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    FAILED_GROUPS_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     end_offset: _builtins.int
     """Everything before this offset has been copied."""
@@ -218,13 +223,15 @@ class MirroredPartition(_message.Message):
     """The end of the source partition when the mirror last reported it."""
     fenced: _builtins.bool
     """The partition rejects its mirror, because a promotion has begun."""
+    failed_groups: _builtins.int
+    """As in the last ReportSourceRequest that the partition's current leader has received."""
     @_builtins.property
     def report_age(self) -> _duration_pb2.Duration:
         """The time since that report. It is unset if the mirror has never reported."""
 
     @_builtins.property
     def error(self) -> _types_pb2.Error:
-        """Set instead of the fields above if the partition's leader did not respond."""
+        """Set instead of the other fields if the partition's leader did not respond."""
 
     def __init__(
         self,
@@ -235,10 +242,11 @@ class MirroredPartition(_message.Message):
         report_age: _duration_pb2.Duration | None = ...,
         fenced: _builtins.bool = ...,
         error: _types_pb2.Error | None = ...,
+        failed_groups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "report_age", b"report_age"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "fenced", b"fenced", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "failed_groups", b"failed_groups", "fenced", b"fenced", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,7 @@ from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import (
     InvalidArgument,
     MessageTooLarge,
+    MirrorFenced,
     NotReady,
     RaftmqError,
     StaleMember,
@@ -201,6 +202,8 @@ def positions_of(
         try:
             topic = view.topic(offset.topic, f"offsets[{position}].topic", offset.topic_id)
             view.partition(topic, offset.partition, f"offsets[{position}].partition")
+            if request.from_mirror and not topic.mirror_source:
+                raise MirrorFenced(f"topic {topic.name} is not mirrored, so a mirror may not commit offsets for it")
         except RaftmqError as error:
             refused.append(refused_offset(offset.topic, offset.partition, error))
         else:
@@ -340,6 +343,8 @@ class GroupService:
         self, request: groups_pb2.CommitOffsetsRequest, context: CallContext
     ) -> groups_pb2.CommitOffsetsResponse:
         at = self.coordinator_of(request.group, create=True)
+        if request.from_mirror and not await self._view.controller.catch_up(context.within(LIMIT_MS) // 2):
+            raise NotReady("this node cannot confirm that the topics are still mirrored: the controller is unreachable")
         wanted, refused = positions_of(request, self._view)
         errors: list[RaftmqError | None] = []
         if wanted:
