@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
-import socket
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
@@ -23,6 +21,7 @@ from raftmq.node.replica.resource_limits import Share
 from raftmq.protocols.context import ClientContext
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
+from raftmq.server.observe.host_names import HostNames
 from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
 from raftmq.server.observe.node_components import NodeParts
 
@@ -53,10 +52,7 @@ class Gateway:
         self._observed = observed
         # With one thread, long requests delay only each other and not the node's other work.
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="raftmq-json")
-        config = observed.config
-        self._names = {"localhost", socket.gethostname().lower(), config.client_address.host.lower()}
-        self._names |= {node.host.lower() for node in config.cluster.nodes}
-        self._names |= {(one.advertised_host or "localhost").lower() for one in config.entry.named_listeners.values()}
+        self._host_names = HostNames(observed)
 
     def calls(self) -> CallDispatcher:
         """Return the node's dispatcher, or raise NotReady while the node is starting."""
@@ -137,20 +133,10 @@ class Gateway:
                 "cross-site requests are not allowed. If the console is behind a proxy, serve it over "
                 "https, or forward the original Host header (nginx: proxy_set_header Host $http_host)"
             )
-        if self._observed.config.cluster.permissions is None and not self._is_own_name(request.host):
+        if self._observed.config.cluster.permissions is None and not self._host_names.is_own(request.host):
             raise PermissionDenied(
                 f"{request.host[:100]!r} is not a host name of this node: use its address, or https through a proxy"
             )
-
-    def _is_own_name(self, host: str) -> bool:
-        name = (urlsplit(f"//{host}").hostname or "").lower()
-        if name in self._names or name.endswith(".localhost"):
-            return True
-        try:
-            ipaddress.ip_address(name)
-        except ValueError:
-            return False
-        return True
 
 
 def _parse(body: bytes, message: Message) -> Message:
