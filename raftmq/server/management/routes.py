@@ -1,7 +1,8 @@
 """Maps the paths of RabbitMQ's management API to their handlers, and authenticates each request.
 
-A request is authenticated like any other on the HTTP port, and calls the broker as its user. Like /metrics and unlike
-the console's API, this one accepts any host name, because tools in Kubernetes use the name of a service.
+A request is authenticated like any other on the HTTP port, and calls the broker as its user. Without TLS and ACLs,
+the host name is checked to prevent DNS rebinding. Unlike the console, this API also accepts private names, because
+tools in Kubernetes use the name of a service.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from aiohttp import web
 
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
-from raftmq.errors import NotFound, NotReady, RaftmqError
+from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.protocols.context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
@@ -25,6 +26,7 @@ from raftmq.server.management.listing import encoded, listed, with_columns
 from raftmq.server.management.view import ApiError, ClusterView, Row, only
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
+from raftmq.server.observe.host_names import HostNames, is_private
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import admin_pb2
 
@@ -115,6 +117,7 @@ class ManagementApi:
 
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts
+        self._host_names = HostNames(parts)
 
     def add_routes(self, routes: web.UrlDispatcher) -> None:
         for first in dict.fromkeys(path.partition("/")[0] for path in ROUTES):
@@ -139,6 +142,7 @@ class ManagementApi:
     async def _result(self, request: web.Request) -> object:
         if request.method not in ("GET", "HEAD"):
             raise ApiError(405, error="method_not_allowed", reason="the method must be GET: this API is read-only")
+        self._check_host(request)
         view = await self._view(request)
         segments = [unquote(one) for one in request.rel_url.raw_path.strip("/").split("/")[1:] if one]
         for path, handler in ROUTES.items():
@@ -152,6 +156,16 @@ class ManagementApi:
                     with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
                 )
         raise NotFound("raftmq does not support this path of the management API")
+
+    def _check_host(self, request: web.Request) -> None:
+        """Raise PermissionDenied if the request may come from another web site's page, through DNS rebinding."""
+        if request.secure or self._parts.config.cluster.permissions is not None:
+            return
+        if not (self._host_names.is_own(request.host) or is_private(request.host)):
+            raise PermissionDenied(
+                f"{request.host[:100]!r} is not a host name of this node. Without TLS, use an IP address, a host from "
+                "cluster.yml, a name without dots, or one that ends in .svc, .local or .internal"
+            )
 
     async def _view(self, request: web.Request) -> ClusterView:
         """Authenticate the request, and return the caller's view of the cluster.

@@ -1,0 +1,32 @@
+"""RabbitMQ's management API checks the Host header in a cluster without authentication."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.testing.history.launcher import HOST, configuration, started
+
+pytestmark = pytest.mark.integration
+
+STATUSES = {
+    "127.0.0.1:9403": 200,
+    "[::1]:9403": 200,
+    "localhost": 200,
+    "raftmq:9403": 200,
+    "raftmq.shop.svc": 200,
+    "raftmq.shop.svc.cluster.local.:9403": 200,
+    "rebound.example:9403": 403,
+    "svc.local.rebound.example": 403,
+    "[broken": 403,
+}
+
+
+async def test_a_public_host_name_is_rejected_and_a_service_name_is_not(tmp_path: Path) -> None:
+    cluster = LocalCluster(configuration("shop", tmp_path, 1))
+    url = f"http://{HOST}:{cluster.config.nodes[0].http_port}/api/queues"
+    async with started(cluster), aiohttp.ClientSession() as session:
+        assert {host: (await session.get(url, headers={"Host": host})).status for host in STATUSES} == STATUSES
