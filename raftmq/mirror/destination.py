@@ -84,8 +84,9 @@ class Destination(Connection):
         return last
 
     async def append(self, topic: TopicDescription, partition: int, append: Append, source_end: int) -> None:
-        """Append records or a gap. Raises UnexpectedOffset if the partition does not end where `append` begins, which
-        includes a retry of an append that has succeeded."""
+        """Append records, or a range of offsets without records, to a mirrored partition. Raises UnexpectedOffset if
+        the partition does not end at `append.base_offset`, for example if this retries an append that succeeded.
+        """
         request = mirrors_pb2.AppendMirroredRequest(
             topic=topic.name,
             topic_id=topic.topic_id,
@@ -97,13 +98,21 @@ class Destination(Connection):
         )
         await self.to_leader(topic.name, partition, lambda node: node.mirrors.AppendMirrored, request)
 
-    async def report(self, topic: TopicDescription, partition: int, source_end: int, queues: Mapping[str, int]) -> None:
+    async def report(
+        self,
+        topic: TopicDescription,
+        partition: int,
+        source_end: int,
+        queues: Mapping[str, int],
+        failed_groups: int = 0,
+    ) -> None:
         request = mirrors_pb2.ReportSourceRequest(
             topic=topic.name,
             topic_id=topic.topic_id,
             partition=partition,
             source_end_offset=source_end,
             queue_positions=[mirrors_pb2.QueuePosition(group=group, offset=at) for group, at in queues.items()],
+            failed_groups=failed_groups,
         )
         await self.to_leader(topic.name, partition, lambda node: node.mirrors.ReportSource, request)
 

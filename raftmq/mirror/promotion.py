@@ -1,4 +1,4 @@
-"""Finds out how far mirrored topics have been copied, and so what a promotion would leave behind."""
+"""Reports how far mirrored topics have been copied, and waits for them to catch up before they are promoted."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ class PartitionStatus:
     fenced: bool
     error: str
     """Why the partition's leader did not respond. If this is set, the other fields mean nothing."""
+    failed_groups: int = 0
+    """The number of consumer groups whose committed offsets in the topic could not be copied."""
 
     @property
     def lag(self) -> int:
@@ -48,9 +50,13 @@ class TopicStatus:
         return sum(partition.lag for partition in self.partitions)
 
     @property
+    def failed_groups(self) -> int:
+        return max(partition.failed_groups for partition in self.partitions)
+
+    @property
     def report_age_ms(self) -> int | None:
-        """The age in milliseconds of the oldest of the mirror's per-partition progress reports, or None if one is
-        missing.
+        """The milliseconds since the mirror last reported its progress, for the partition with the oldest report. It is
+        None if a partition has no report.
         """
         ages = [partition.report_age_ms for partition in self.partitions]
         return None if None in ages else max(age or 0 for age in ages)
@@ -68,15 +74,21 @@ async def describe_topics(destination: Destination, names: Sequence[str]) -> lis
 def _partition(wire: mirrors_pb2.MirroredPartition) -> PartitionStatus:
     age_ms = wire.report_age.ToMilliseconds() if wire.HasField("report_age") else None
     return PartitionStatus(
-        wire.partition, wire.end_offset, wire.source_end_offset, age_ms, wire.fenced, wire.error.message
+        wire.partition,
+        wire.end_offset,
+        wire.source_end_offset,
+        age_ms,
+        wire.fenced,
+        wire.error.message,
+        wire.failed_groups,
     )
 
 
 async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:
     """Wait until a running mirror confirms that the topics are copied completely, and return whether it did.
 
-    A lag of 0 alone proves nothing, because it refers to the source as it was at the last report. Nor does it if the
-    source is still growing, so the count starts again whenever its end moves.
+    A lag of 0 alone proves nothing, because it refers to the source as it was at the last report. The source may also
+    still be growing, so the count of reports starts again whenever its end offset moves.
     """
     loop = asyncio.get_running_loop()
     since, reports, ends = loop.time(), 0, list[int]()

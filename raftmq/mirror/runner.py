@@ -1,4 +1,4 @@
-"""Runs a mirror: one task copies each partition, and a periodic pass copies everything else."""
+"""Runs a mirror: one task copies each partition's records, and a periodic pass copies settings and group offsets."""
 
 from __future__ import annotations
 
@@ -144,10 +144,14 @@ class Mirror:
     def _nothing_to_copy(self) -> MirrorError:
         if self._writable:
             return MirrorError(
-                f"there is nothing to copy: {', '.join(sorted(self._writable))} must not exist here, or be mirrored",
+                "there is nothing to copy, because the selected topics already exist in this cluster as writable "
+                f"topics: {', '.join(sorted(self._writable))}",
                 "a mirror creates its topics itself, and a promoted topic cannot be mirrored again",
             )
-        return MirrorError(f"no topic in the source matches {' or '.join(self._options.topics)}")
+        return MirrorError(
+            f"no topic in the source matches {' or '.join(self._options.topics)}",
+            "a secured source lists only the topics that the mirror's user may describe",
+        )
 
     async def _create(self, source: SourceTopic) -> None:
         with suppress(AlreadyExists):  # a second mirror has created it, or the list of topics was stale
@@ -208,7 +212,9 @@ class Mirror:
     async def _set_queue_group(
         self, topic: str, group: str, settings: QueueSettings, present: QueueSettings | None
     ) -> None:
-        """Create or alter a queue group. If its dead-letter target is missing here, it parks dead letters instead."""
+        """Create or alter a queue group in the destination. If its dead-letter target does not exist there, the group
+        is set to keep (park) its dead letters instead.
+        """
         if settings == present:
             return
         queues = self._destination.client.queues
@@ -256,7 +262,7 @@ class Mirror:
         copier.source_end = bounds.end
         known = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
         with suppress(UnknownQueueGroup):  # the partition's leader does not know a new group yet
-            await self._destination.report(topic, number, bounds.end, known)
+            await self._destination.report(topic, number, bounds.end, known, self._offsets.failed_groups[topic.name])
             start = min(bounds.start, copier.position or 0, *positions.values())
             if start > mirrored.deleted_before.get(number, 0):
                 with suppress(PreconditionFailed):  # a queue group that exists only here still needs the records

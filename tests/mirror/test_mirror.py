@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
@@ -18,12 +18,13 @@ from raftmq.core.records.mirrored import check_mirrored
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
 from raftmq.mirror.batches import BATCH_RECORDS, Append, pack
+from raftmq.mirror.consumer_groups import OffsetCopier
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.partition import PartitionCopier
 from raftmq.mirror.promotion import describe_topics, wait_until_complete
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceTopic
+from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
 from raftmq.node.broker import broker_service
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
@@ -162,6 +163,61 @@ def test_settings_partitions_and_offsets_follow_but_never_pass_the_copy() -> Non
         assert sorted(await read(client, COPY)) == [(0, b"a"), (0, b"c"), (1, b"b")]
         committed = await client.groups.committed(PREFIX + "billing")
         assert {key: one.offset for key, one in committed.items()} == {(COPY, 0): 1, (COPY, 1): 1}
+
+    simulate(scenario)
+
+
+class PausedSource(RenamingSource):
+    """Runs `meanwhile` after its first read of the consumer groups, as if the mirror's process had been paused."""
+
+    def __init__(self, client: Client, meanwhile: Callable[[], Awaitable[object]]) -> None:
+        super().__init__(client)
+        self._pauses = [meanwhile]
+
+    async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
+        groups = await super().consumer_groups(topics)
+        if self._pauses:
+            await self._pauses.pop()()
+        return [group._replace(has_members=True) for group in groups]
+
+
+async def copy_offsets(client: Client, meanwhile: Callable[[], Awaitable[object]], end: int = 3) -> int:
+    """Run one pass of a mirror that has copied up to the offset `end`, and return the group's offset in the copy."""
+    copier = OffsetCopier(PausedSource(client, meanwhile), Destination(client), pytest.fail)
+    await copier.copy({(COPY, 0): end}, {COPY: (await client.admin.describe_topic(COPY)).topic_id})
+    return (await client.groups.committed(PREFIX + "billing"))[COPY, 0].offset
+
+
+async def mirrored_group(client: Client, offset: int) -> None:
+    await client.admin.create_topic(TOPIC, partitions=1)
+    await write(client, b"a", b"b", b"c")
+    await client.groups.commit_offsets("billing", {(TOPIC, 0): offset})
+    await catch_up(client)
+
+
+@pytest.mark.parametrize("own_offset", [1, 3])
+def test_a_paused_mirror_does_not_overwrite_an_offset_after_the_promotion(own_offset: int) -> None:
+    async def scenario(client: Client) -> None:
+        async def promote_and_consume() -> None:
+            await Destination(client).promote(COPY)
+            await client.groups.commit_offsets(PREFIX + "billing", {(COPY, 0): own_offset})
+
+        await mirrored_group(client, 0)
+        await client.groups.commit_offsets("billing", {(TOPIC, 0): 2})
+        assert await copy_offsets(client, promote_and_consume) == own_offset
+
+    simulate(scenario)
+
+
+def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
+    async def scenario(client: Client) -> None:
+        async def consume_and_copy() -> None:
+            await client.groups.commit_offsets("billing", {(TOPIC, 0): 3})
+            await catch_up(client)
+
+        await mirrored_group(client, 1)
+        assert await copy_offsets(client, consume_and_copy) == 3
+        assert await copy_offsets(client, consume_and_copy, end=2) == 3
 
     simulate(scenario)
 

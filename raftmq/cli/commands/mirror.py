@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -18,9 +18,10 @@ from rich.live import Live
 
 import raftmq
 from raftmq.cli import output
-from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.client.client import Client
+from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import TopicStatus, describe_topics, wait_until_complete
 from raftmq.mirror.raftmq_source import RaftmqSource
@@ -64,7 +65,7 @@ class SourceOptions:
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="The client certificate file for the source raftmq cluster, from 'raftmq certs client'.",
+            help="A client certificate for the source raftmq cluster, or its ca.pem if it needs none.",
         ),
     ] = None
     source_user: Annotated[
@@ -95,7 +96,11 @@ class SourceOptions:
         if self.from_raftmq:
             password = _read(self.source_password_file).rstrip("\r\n") if self.source_password_file else None
             client = raftmq.connect(self.from_raftmq, tls=self.source_tls, user=self.source_user, password=password)
-            async with client:
+            async with AsyncExitStack() as stack:
+                try:
+                    await stack.enter_async_context(client)
+                except RaftmqError as error:
+                    raise _source_error(error, self.from_raftmq) from None
                 yield RaftmqSource(client)
             return
         config = _properties(self.kafka_config) if self.kafka_config else {}
@@ -106,6 +111,17 @@ class SourceOptions:
             raise CommandError(f"--from-kafka needs the package {error.name}", hint=hint) from None
         async with connect_kafka(self.from_kafka or "", config, warn) as source:
             yield source
+
+
+def _source_error(error: RaftmqError, addresses: str) -> CommandError:
+    """Describe a failed connection to a raftmq source. The usual hints would name the destination's options."""
+    if isinstance(error, Unauthenticated):
+        action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"
+    else:
+        action, hint = "connect to", "check --from-raftmq, and --source-tls if the source uses TLS"
+    return CommandError(
+        f"cannot {action} the source cluster at {addresses}: {error}", hint=hint, code=explain(error).code
+    )
 
 
 def _read(path: Path) -> str:
@@ -285,13 +301,19 @@ def promote(
             destination, names = Destination(client), await _mirrored(client, topics)
             is_complete = not (force or dry_run) and await wait_until_complete(destination, names, wait)
             planned.extend(await describe_topics(destination, names))
-        document = {"complete": is_complete, "topics": [asdict(topic) for topic in planned]}
+        has_failed_groups = any(topic.failed_groups for topic in planned)
+        document = {"complete": is_complete and not has_failed_groups, "topics": [asdict(topic) for topic in planned]}
         output.show_result(document, _plan(planned, is_complete), as_json=as_json)
         if not (is_complete or force or dry_run):
             raise CommandError(
                 "nothing was promoted: no running mirror has confirmed that everything is copied",
                 hint="stop the source's producers, end their open transactions, and keep 'raftmq mirror run' running; "
                 "if the source is lost, or an earlier promotion was interrupted, use --force",
+            )
+        if has_failed_groups and not (force or dry_run):
+            raise CommandError(
+                "nothing was promoted: the committed offsets of some consumer groups could not be copied",
+                hint="'raftmq mirror run' prints the groups and the reasons; --force promotes without their offsets",
             )
 
     async def apply() -> None:
@@ -321,11 +343,17 @@ def _plan(topics: Sequence[TopicStatus], is_complete: bool) -> RenderableType:
         lines[ROWS_SHOWN:] = [f"and {len(lines) - ROWS_SHOWN:,} more, which --json lists"]
     if lines:
         lines.insert(0, "Not copied yet:")
-    lines.append(
-        "Everything is copied."
-        if is_complete
-        else "Records that the source accepted after the last report are not counted here, and may be missing too."
-    )
+    failed = [topic for topic in topics if topic.failed_groups]
+    lines += [
+        f"{topic.topic}: the offsets of {output.plural(topic.failed_groups, 'consumer group')} could not be copied."
+        for topic in failed
+    ]
+    if is_complete:
+        lines.append("All records are copied." if failed else "Everything is copied.")
+    else:
+        lines.append(
+            "Records that the source accepted after the last report are not counted here, and may be missing too."
+        )
     lines.append("A promotion stops the mirror for these topics and makes them writable.")
     return output.stack(
         output.table("", ("topic", "#partitions", "#not copied", "last report"), rows), "\n".join(lines)

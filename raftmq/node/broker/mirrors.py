@@ -137,7 +137,7 @@ class MirrorService:
                 await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
         leader = self._leader(group)
         leader.admit()
-        leader.report(Offset(request.source_end_offset), self._clock.tick())
+        leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups)
         return mirrors_pb2.ReportSourceResponse(header=self._view.header(group))
 
     # -- describing --------------------------------------------------------------------------------------------------
@@ -190,6 +190,7 @@ class MirrorService:
             end_offset=lag.end_offset,
             source_end_offset=lag.source_end_offset,
             fenced=leader.applied.is_fenced,
+            failed_groups=leader.failed_groups,
         )
         if lag.report_age_ms is not None:
             described.report_age.FromMilliseconds(lag.report_age_ms)

@@ -1,4 +1,6 @@
-"""The leader's side of a mirrored partition: admitting mirrored batches, fencing the mirror, and tracking its lag."""
+"""The leader's side of a mirrored partition: accepting the mirror's batches, rejecting them once a promotion has begun
+(fencing), and tracking the lag.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ class MirrorLag(NamedTuple):
 
 
 class MirrorLeader:
-    """Applies the rules of ``partition.mirror`` to the entries that one leader proposes in one term.
+    """Decides whether a partition's leader may accept a mirror's writes, and tracks the mirror's lag, during one Raft
+    term.
 
     A leader serves only once it has applied every entry of earlier terms. So the applied state and its own proposals
     are all that can precede its next entry, and an entry that it admits is valid on every replica.
@@ -39,6 +42,8 @@ class MirrorLeader:
         self._report: tuple[Offset, Tick] | None = None
         """The source's end offset and the time of its last report. Reports are not replicated, so that an idle mirror
         does not grow the log."""
+        self.failed_groups = 0
+        """The number of consumer groups whose offsets the mirror could not copy, according to that report."""
 
     @property
     def applied(self) -> MirrorState:
@@ -51,7 +56,9 @@ class MirrorLeader:
         return self._proposed or self.applied
 
     def admit(self) -> None:
-        """Raise an error unless the mirror may change the partition now. The leader must be serving."""
+        """Raise an error if the partition must reject the mirror, because a promotion has begun or it has records of
+        other writers. The leader must have applied all entries of earlier terms.
+        """
         if self._state.is_fenced:
             raise MirrorFenced(
                 "the partition no longer accepts mirrored records, because the topic is being promoted to a writable "
@@ -59,7 +66,8 @@ class MirrorLeader:
             )
         if not self._state.accepts(self._replica.end_offset):
             raise PreconditionFailed(
-                f"the partition cannot be mirrored: it has other records from offset {self._state.end_offset} on"
+                f"the partition cannot be mirrored: its records from offset {self._state.end_offset} on were not "
+                "written by a mirror"
             )
 
     def batch_proposed(self) -> None:
@@ -69,11 +77,14 @@ class MirrorLeader:
     def fence_proposed(self) -> None:
         self._proposed = replace(self._state, is_fenced=True)
 
-    def report(self, source_end_offset: Offset, now: Tick) -> None:
+    def report(self, source_end_offset: Offset, now: Tick, failed_groups: int) -> None:
         self._report = source_end_offset, now
+        self.failed_groups = failed_groups
 
     def lag(self, now: Tick, wall_ms: int) -> MirrorLag:
-        """Return the lag according to the last report in this term, or else according to the last mirrored batch."""
+        """Return how far the partition is behind its source, according to the mirror's last progress report to this
+        leader, or else to the last mirrored batch.
+        """
         state = self.applied
         source_end, age_ms = state.source_end_offset, max(0, wall_ms - state.wall_ms) if state.wall_ms else None
         if self._report is not None:
