@@ -12,7 +12,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from raftmq.core.records.protobuf_wire import encode_with_headers, varint
-from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, Unavailable, UnknownTopic
+from raftmq.errors import Unavailable, UnknownTopic
 from raftmq.mirror.source import MirrorError, Partition, Slice, SourceTopic
 from raftmq.v1 import types_pb2
 
@@ -38,13 +38,19 @@ _DENIED = (
 )
 
 
-def translate(error: KafkaError) -> RaftmqError:
-    """Convert an error of the Kafka client. Everything but a refusal of access is worth retrying."""
-    text = f"Kafka: {error.str()}"
+def translate(error: KafkaError) -> MirrorError | Unavailable:
+    """Convert an error of the Kafka client. All errors are retriable, except failed authentication or authorization."""
     if error.code() in _DENIED:
-        return PermissionDenied(text)
-    is_login = error.code() in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED)
-    return Unauthenticated(text) if is_login else Unavailable(text)
+        return MirrorError(
+            f"the source Kafka cluster denies access: {error.str()}",
+            "the mirror's Kafka user needs Read and DescribeConfigs on the topics, and Describe on the groups",
+        )
+    if error.code() in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED):
+        return MirrorError(
+            f"cannot log in to the source Kafka cluster: {error.str()}",
+            "check the sasl.* properties in the file of --kafka-config",
+        )
+    return Unavailable(f"Kafka: {error.str()}")
 
 
 @dataclass(eq=False, slots=True)
@@ -61,7 +67,7 @@ class _Stream:
 
 
 class KafkaReader:
-    """Polls one consumer in a thread, and hands each partition's records to its reader.
+    """Polls one Kafka consumer in a thread, and distributes the records to one async generator per partition.
 
     The consumer is assigned its partitions, so it joins no group and commits nothing. `identities` returns the current
     ``SourceTopic.identity`` of topics.
@@ -174,7 +180,9 @@ def _replaced(topic: SourceTopic, identities: Mapping[str, str]) -> UnknownTopic
 
 
 def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception | None]:
-    """Encode the messages of one partition up to the first error, and return that error too."""
+    """Convert the Kafka messages of one partition to raftmq records, up to the first error. Return the records and that
+    error, if any.
+    """
     found = Slice(0)
     add_offset, add_record = found.offsets.append, found.records.append
     failure: Exception | None = None

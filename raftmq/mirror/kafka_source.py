@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
@@ -23,6 +24,7 @@ from raftmq.protocols.kafka.config_catalog import LOG_APPEND_TIME, STORED, TIMES
 
 kafka_admin: Any = _admin  # its type annotations are incomplete
 TIMEOUT_S = TIMEOUT_MS / 1000
+CONNECT_POLL_S = 0.05
 DEFAULTS = {"client.id": "raftmq-mirror", "enable.metrics.push": False, "log_level": 0}
 REQUIRED = {"allow.auto.create.topics": False}
 _NOT_COPIED = (
@@ -37,27 +39,38 @@ _NOT_COPIED = (
 async def connect_kafka(addresses: str, config: Mapping[str, str], warn: Warn) -> AsyncIterator[KafkaSource]:
     """Connect to a Kafka cluster. `config` has librdkafka properties, such as those for SASL and TLS.
 
-    Raises MirrorError if a property is invalid, or if no broker accepts the connection.
+    Raises MirrorError if a property is invalid, the login is rejected, or no broker accepts the connection.
     """
     common: dict[str, Any] = {**DEFAULTS, **config, **REQUIRED, "bootstrap.servers": addresses}
-    failures: list[str] = []
+    failures: deque[KafkaError] = deque(maxlen=1)
 
     def note(error: KafkaError) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
-            failures[:] = [error.str()]
+            failures.append(error)
 
     try:
         admin = kafka_admin.AdminClient({**common, "error_cb": note})
     except KafkaException as error:
         raise MirrorError(f"the Kafka client configuration is invalid: {error.args[0].str()}") from None
-    try:
-        await asyncio.to_thread(admin.list_topics, timeout=TIMEOUT_S)
-    except KafkaException as error:
+
+    def cannot_connect(error: KafkaError) -> MirrorError:
+        return MirrorError(
+            f"cannot connect to Kafka at {addresses}: {error.str()}",
+            "check the address, and the SASL and TLS properties in the file of --kafka-config",
+        )
+
+    # The client retries a failed login or TLS handshake until the request times out, and only calls `note` meanwhile.
+    described = admin.describe_cluster(request_timeout=TIMEOUT_S)
+    while not described.done():
+        await asyncio.sleep(CONNECT_POLL_S)
         admin.poll(0)
-        raise MirrorError(
-            f"cannot connect to Kafka at {addresses}: {failures[0] if failures else error.args[0].str()}",
-            "--kafka-config sets the properties for SASL and TLS",
-        ) from None
+        for failure in failures:
+            if failure.code() == KafkaError._AUTHENTICATION:
+                raise translate(failure)
+            if "certificate verify failed" in failure.str():
+                raise cannot_connect(failure)
+    if (timeout := described.exception()) is not None:
+        raise cannot_connect(failures[0] if failures else timeout.args[0])
     source = KafkaSource(admin, common, warn)
     try:
         yield source
@@ -66,7 +79,7 @@ async def connect_kafka(addresses: str, config: Mapping[str, str], warn: Warn) -
 
 
 class KafkaSource:
-    """Implements ``Source`` with Kafka's admin API and one consumer."""
+    """Reads the topics, records and group offsets of a source Kafka cluster, with an admin client and one consumer."""
 
     def __init__(self, admin: AdminClient, config: Mapping[str, Any], warn: Warn) -> None:
         self._admin = admin
@@ -165,8 +178,8 @@ class KafkaSource:
             return SourceGroup(group.group_id, group.state is ConsumerGroupState.STABLE, commits)
 
         listed = (await _results({"": self._admin.list_consumer_groups(request_timeout=TIMEOUT_S)}))[""]
-        for error in listed.errors:
-            self._warn(f"a Kafka broker does not list its consumer groups: {error.str()}")
+        if listed.errors:  # with a partial list, a promotion would conclude that all offsets are copied
+            raise translate(listed.errors[0])
         return await for_each(listed.valid, describe)
 
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
