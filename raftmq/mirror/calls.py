@@ -1,4 +1,4 @@
-"""Helpers for the many small calls that a mirror makes."""
+"""Helpers for a mirror's requests: which errors to retry, and how many requests to run concurrently."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ CONCURRENCY = 32
 
 
 def is_transient(error: RaftmqError) -> bool:
-    """Return whether a mirror should try again later. A node may not know a new topic or partition yet, and the mirror
-    finds out from the list of topics whether one was deleted."""
+    """Return whether a mirror should retry after this error. That includes unknown topics and partitions, because a
+    node's metadata may lag. The mirror detects a deleted topic from the list of topics instead.
+    """
     return error.retriable or isinstance(error, DeadlineExceeded | UnknownTopic | UnknownPartition)
 
 

@@ -23,7 +23,7 @@ class Connection:
         self._router = client._router
 
     async def read(self, select: Select[Request, Reply], request: Request) -> Reply:
-        """Send a request that is safe to repeat to any node."""
+        """Send an idempotent request to any node, with retries."""
         return await self._router.to_any(select, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
 
     async def write(self, select: Select[Request, Reply], request: Request) -> Reply:
@@ -33,7 +33,9 @@ class Connection:
     async def to_leader(
         self, topic: str, partition: int, select: Select[Request, Reply], request: Request, wait_ms: int = 0
     ) -> Reply:
-        """Send a request that is safe to repeat to a partition's leader, which may hold it for `wait_ms`."""
+        """Send an idempotent request to a partition's leader, with retries. `wait_ms` extends the timeout for a long
+        poll.
+        """
 
         async def attempt() -> Reply:
             return await self._router.to_partition(topic, partition, select, request, timeout_ms=TIMEOUT_MS + wait_ms)

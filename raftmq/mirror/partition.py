@@ -1,4 +1,4 @@
-"""Copies one partition, and checks that its source still continues what has been copied."""
+"""Copies one partition, and checks that its source has not been truncated or recreated."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class PartitionCopier:
         return max(0, self.source_end - (self.position or 0))
 
     async def run(self) -> None:
-        """Copy until the topic is promoted. Raises MirrorError, or a RaftmqError that waiting does not cure."""
+        """Copy records until the topic is promoted. Raises MirrorError, or a RaftmqError that is not transient."""
         while True:
             try:
                 await self._copy()

@@ -26,7 +26,7 @@ FETCH_BYTES = (16 * 1024, 2 * 1024 * 1024)
 POLL_MS = 5_000
 PEEK_MESSAGES = 1_000
 NOT_COPIED = ("min_in_sync_replicas", "unused_ms")
-"""The first depends on the cluster's size. The second would delete a standby topic, because nobody reads it."""
+"""The first depends on the cluster's size. The second would delete a standby topic, because it has no consumers."""
 APPEND_TIME = "message.timestamp.type=LogAppendTime"
 _UNACKNOWLEDGED = (
     queue_pb2.MESSAGE_STATE_DELAYED,
@@ -37,7 +37,7 @@ _UNACKNOWLEDGED = (
 
 
 class RaftmqSource:
-    """Implements ``Source`` with a connected client."""
+    """Reads the topics, records and group offsets of a source raftmq cluster through a connected client."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -87,7 +87,8 @@ class RaftmqSource:
             offset = fetched.next_offset
 
     async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
-        """Return the scheduled, in-flight and parked messages that queue groups keep outside the log.
+        """Return the scheduled, in-flight and dead-lettered (parked) messages that queue groups still hold after their
+        offsets were deleted from the log.
 
         Each state is listed separately, so a message that changes its state meanwhile can be missed. A second pass
         makes that unlikely.

@@ -24,7 +24,7 @@ class MirrorError(Exception):
 
 
 class SourceChanged(MirrorError):
-    """A source topic was truncated or recreated, so it no longer continues what has been copied."""
+    """A source topic was truncated or recreated, so its offsets no longer match those of the copy."""
 
     def __init__(self, topic: str, message: str) -> None:
         super().__init__(

@@ -1,4 +1,6 @@
-"""The controller's decision to promote a mirrored topic. ``partition.mirror`` explains why fencing comes first."""
+"""The controller's decision to promote a mirrored topic, which makes it writable. All of its partitions must already
+reject the mirror's writes (see ``partition.mirror``).
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,9 @@ from raftmq.common.ids import Offset
 
 @frozen
 class MirrorState:
-    """How far a partition was written by a mirror. A partition that never had one keeps the defaults."""
+    """A partition's mirroring progress, and whether a promotion has stopped the mirror. A partition that was never
+    mirrored keeps the defaults.
+    """
 
     end_offset: Offset = Offset(0)
     """The offset after the last mirrored batch."""

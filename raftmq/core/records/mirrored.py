@@ -33,7 +33,9 @@ from raftmq.v1 import types_pb2
 
 @frozen
 class MirroredBatch(CheckedBatch):
-    """A validated batch of a mirror. Its `span` is never 0."""
+    """A validated batch that was copied from another cluster. `span`, the number of offsets that it covers including
+    gaps, is never 0.
+    """
 
     @property
     def version(self) -> int:
@@ -50,7 +52,9 @@ def check_mirrored(
     record under the offset that the batch claims for it.
     """
     if not 1 <= span <= GAP_MAX:
-        raise InvalidArgument(f"end_offset must be 1 to {GAP_MAX} above base_offset, not {span}", field="end_offset")
+        raise InvalidArgument(
+            f"end_offset minus base_offset must be between 1 and {GAP_MAX}, not {span}", field="end_offset"
+        )
     if batch is None:
         gap = gap_batch(span)
         header, payload = gap.header, gap.records

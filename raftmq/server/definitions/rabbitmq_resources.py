@@ -1,4 +1,6 @@
-"""Turns a definitions file in RabbitMQ's format into resources. They are what ``raftmq rabbitmq import`` creates."""
+"""Turns a definitions file in RabbitMQ's format into the queues, exchanges, users and other resources to create. They
+are the same that ``raftmq rabbitmq import`` creates.
+"""
 
 from __future__ import annotations
 

@@ -90,7 +90,9 @@ def load_resources(file: Path) -> list[Resource]:
 
 
 def fixed(request: object) -> Callable[[int], Any]:
-    """Return a builder for a request that is the same in all cluster versions."""
+    """Return a function that takes the cluster version and always returns `request`, for a resource whose creation does
+    not depend on that version.
+    """
     return lambda _cluster_version: request
 
 

@@ -41,7 +41,7 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
             results = await apply_resources(
                 partial(context.call, retry=True), resources, controller.image.cluster_version
             )
-        except Exception as error:  # noqa: BLE001  nobody awaits this task, so every error must reach the log
+        except Exception as error:  # noqa: BLE001  this task is never awaited, so every error must reach the log
             failure = str(error) if isinstance(error, RaftmqError) else repr(error)
         else:
             for result in results:

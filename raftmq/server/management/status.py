@@ -26,7 +26,9 @@ def _totals(queues: Sequence[Row]) -> Row:
 
 
 async def overview(view: ClusterView) -> Row:
-    """Return the totals of what the caller may see. Connections are counted only if it may list them."""
+    """Return the response of /api/overview, with the totals of the objects that the caller may see. Connections are
+    counted only if the caller may list them.
+    """
     queues, config = await queue_rows(view), view.parts.config
     totals = {"queues": len(queues), "exchanges": len(await exchange_rows(view))}
     totals["consumers"] = sum(queue.get("consumers", 0) for queue in queues)
@@ -111,7 +113,7 @@ def _check(is_well: bool, reason: str) -> Row:
 
 
 async def readiness(view: ClusterView) -> Row:
-    """Check what /readyz checks."""
+    """Check that this node is ready to serve clients, as /readyz does."""
     return _check(not view.parts.unready(), "this node is not ready: /readyz has the details")
 
 

@@ -108,7 +108,8 @@ def _as_bound(binding: Binding) -> tuple[str, Row]:
 
 
 def _header_value(value: bytes) -> object:
-    """Decode a header value that ``declarations.comparable`` has encoded for a binding.
+    """Decode a value in a stored binding of a headers exchange, which ``declarations.comparable`` has encoded, for the
+    JSON response.
 
     A header without a value becomes "undefined", as in RabbitMQ's exports.
     """

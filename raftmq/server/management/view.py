@@ -18,7 +18,7 @@ Row = dict[str, Any]
 
 
 class ApiError(Exception):
-    """An error that has its own status and body in RabbitMQ's API."""
+    """An error response with the HTTP status and JSON body that RabbitMQ's management API would send."""
 
     def __init__(self, status: int, /, **body: object) -> None:
         super().__init__(status, body)
@@ -27,7 +27,9 @@ class ApiError(Exception):
 
 @frozen
 class ClusterView:
-    """The context of one request. Code that reads `image` must filter it with ``client.sees``."""
+    """The caller, query and cluster metadata of one management API request. The metadata (`image`) is unfiltered, so
+    code that reads it must check the caller's permissions with ``client.sees``.
+    """
 
     parts: NodeParts
     core: NodeCore
@@ -39,7 +41,7 @@ class ClusterView:
 
     @property
     def vhost(self) -> VirtualHost:
-        """The virtual host of a request whose path names one."""
+        """The virtual host that the request's URL names. Only handlers of such URLs may use this."""
         (vhost,) = self.vhosts.values()
         return vhost
 

@@ -156,7 +156,7 @@ class Source:
         self._consumer = (await self._ask("basic.consume", name=self.queue)).tag
 
     def stop(self) -> None:
-        """Cancel the consumer. `take` still returns the messages in flight."""
+        """Cancel the AMQP consumer. Messages that the broker has already sent can still be received with `take`."""
         self._send("basic.cancel", tag=self._consumer)
 
     @property
@@ -225,8 +225,8 @@ class Source:
                 at = end + 1
         except AmqpError as error:
             hint = "the usual AMQP port is 5672, or 5671 with TLS (amqps://)"
-            said = f"{self._address} does not speak AMQP 0-9-1: {error}"
-            raise CommandError(said, hint=hint, code=ExitCode.UNAVAILABLE) from None
+            message = f"{self._address} does not speak AMQP 0-9-1: {error}"
+            raise CommandError(message, hint=hint, code=ExitCode.UNAVAILABLE) from None
         self._unread = data[at:]
         return True
 

@@ -120,16 +120,16 @@ def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run
     remarks = {"left_out": left_out, "changed": changed, "conflicts": outcome.conflicts}
     if as_json:
         numbers = {name: {kind: counted[kind] for kind in KINDS} for name, counted in counts.items()}
-        output.show_json({"dry_run": dry_run, **numbers, **{name: _listed(said) for name, said in remarks.items()}})
+        output.show_json({"dry_run": dry_run, **numbers, **{name: _listed(found) for name, found in remarks.items()}})
         return
     columns = ("", *(("#to create", "#to alter") if dry_run else ("#created", "#altered")), "#existing")
     output.show(output.table("", columns, ([kind, *(counted[kind] for counted in counts.values())] for kind in KINDS)))
-    for title, said in zip(
+    for title, found in zip(
         ("skipped", "imported with changes", "already exists with different settings"), remarks.values(), strict=True
     ):
-        if said:
+        if found:
             output.say(f"\n{title}:")
-        for (what, why), names in said.items():
+        for (what, why), names in found.items():
             more = f", and {len(names) - NAMES_SHOWN:,} more (--json lists all)" if len(names) > NAMES_SHOWN else ""
             for line in (f"  {what}: {', '.join([*names][:NAMES_SHOWN])}{more}", f"    {why}"):
                 output.say(output.printable(line))
@@ -203,11 +203,13 @@ async def move(
                 )
             with _progress(None if follow else ready) as progress:
                 moving = Move(opened, producer, from_label(topic.amqp_settings), client.time_ms, progress)
-                await _to_its_end(moving, None if follow else ready, as_json=as_json)
+                await _run_move(moving, None if follow else ready, as_json=as_json)
 
 
-async def _to_its_end(moving: Move, wanted: int | None, *, as_json: bool) -> None:
-    """Run the move. The first Ctrl-C waits for the messages in flight."""
+async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
+    """Move a queue's messages from RabbitMQ, and print the result. After the first Ctrl-C, the messages in flight are
+    finished.
+    """
     running, left = asyncio.create_task(moving.run(wanted)), None
     try:
         try:
@@ -223,10 +225,10 @@ async def _to_its_end(moving: Move, wanted: int | None, *, as_json: bool) -> Non
             await moving.source.close()
         raise
     finally:
-        said = f"moved {output.plural(moving.moved, 'message')}" + (
+        summary = f"moved {output.plural(moving.moved, 'message')}" + (
             f"; {left:,} remain in the source queue" if left else ""
         )
-        output.show_result({"moved": moving.moved, "left": left}, said, as_json=as_json)
+        output.show_result({"moved": moving.moved, "left": left}, summary, as_json=as_json)
     if moving.is_ending:
         raise asyncio.CancelledError
 

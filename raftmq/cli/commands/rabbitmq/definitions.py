@@ -30,8 +30,8 @@ def read(file: Path, encoding: str | None = None) -> Definitions:
         with nullcontext(sys.stdin.buffer) if file == lines.STDIN else file.open("rb") as opened:
             return parse(b"".join(lines.chunks(opened.read, unpacks=True)), encoding)
     except (*lines.Unreadable, RowError) as error:
-        said = getattr(error, "strerror", None) or error
-        raise CommandError(f"{file}: {said}", hint=EXPORT, code=ExitCode.USAGE) from None
+        reason = getattr(error, "strerror", None) or error
+        raise CommandError(f"{file}: {reason}", hint=EXPORT, code=ExitCode.USAGE) from None
 
 
 def parse(data: bytes, encoding: str | None = None) -> Definitions:

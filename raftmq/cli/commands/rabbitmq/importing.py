@@ -164,8 +164,8 @@ class _Import:
         await self._do(changes)
 
     async def _create(self, topics: list[NewTopic]) -> None:
-        """Create the topics. On a busy cluster, one may be created without getting a leader in time, and the next call
-        then continues with the rest.
+        """Create the topics in bulk. If the request times out while a new topic waits for its leader, continue with the
+        topics after that one.
         """
         while topics:
             try:
@@ -179,8 +179,8 @@ class _Import:
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
     def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
-        """Return the calls that apply the imported policies to an existing queue, which an application may have
-        declared.
+        """Return the API calls that write the effects of the imported policies into the settings of a queue that
+        already exists.
         """
         if queue.governed == queue.declared:
             return []

@@ -65,8 +65,9 @@ class Move:
     """The delivery tags of messages that are stored in raftmq, but not yet acknowledged at the source."""
 
     async def run(self, wanted: int | None) -> None:
-        """Move messages until `wanted` are moved, plus those in flight, or the source is empty. If `wanted` is None,
-        run until `is_ending` is set. Raises CommandError."""
+        """Move messages until `wanted` of them are moved or the source queue is empty, and then finish those in flight.
+        If `wanted` is None, run until `is_ending` is set. Raises CommandError.
+        """
         await self.source.consume()
         loop = asyncio.get_running_loop()
         last_s = loop.time()
@@ -85,9 +86,9 @@ class Move:
             elif wanted is not None:
                 break
             last_s = loop.time()
-        await self._run_out()
+        await self._move_in_flight()
 
-    async def _run_out(self) -> None:
+    async def _move_in_flight(self) -> None:
         """Move the messages that are still in flight.
 
         A quorum queue would requeue them behind all others, including those that had not left the broker when the

@@ -34,7 +34,7 @@ async def import_policies(
             if applied is not None and any(policy.name in (applied.name, applied.operator_name) for policy in new):
                 raise PreconditionFailed(
                     f"the imported policies would also change {key}, a queue of SQS or gRPC clients; "
-                    "'raftmq policy set' allows that"
+                    "to change it anyway, use 'raftmq policy set'"
                 )
         for policy in () if dry_run else new:
             await client.policies.set(

@@ -19,7 +19,9 @@ from raftmq.server.definitions.rabbitmq.exports import Definitions
 
 
 def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:
-    """Map the virtual hosts to import to those of the cluster, given the options. Raises CommandError."""
+    """Map each exported virtual host that --vhost selects to the raftmq virtual host that receives it, which --into can
+    name. Raises CommandError.
+    """
     names, used = definitions.vhost_names, definitions.used_vhosts
     if vhost is not None and names and vhost not in names:
         raise CommandError(
@@ -98,7 +100,9 @@ def _reject_duplicates(definitions: Definitions, new: list[VirtualHost], queues:
 
 
 async def destination_of_move(client: Client, source: str) -> VirtualHost:
-    """Return the virtual host of the same name as `source`, or ``/`` if the cluster has no other."""
+    """Return the raftmq virtual host that receives messages from the RabbitMQ virtual host `source`: the one with the
+    same name, or ``/`` if the cluster has only that.
+    """
     vhost = VirtualHost(source)
     if vhost != DEFAULT_VHOST and await existing_vhosts(client) == {DEFAULT_VHOST}:
         output.notice(output.printable(f"raftmq has no virtual host {source}, so the messages go to /"))

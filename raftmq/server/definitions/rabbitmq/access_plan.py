@@ -59,7 +59,9 @@ _ESCAPE = re.compile(r"_x([0-9a-f]+_|[0-9a-f]*$)")
 
 @dataclass
 class PlannedUser:
-    """A user to import. `make_verifiers` takes some milliseconds, and is None if the user has no password."""
+    """A RabbitMQ user to import, with its ACL rules. `make_verifiers` derives the stored password hashes, which takes
+    some milliseconds. It is None if the user has no password.
+    """
 
     make_verifiers: Callable[[], tuple[Verifier, ...]] | None = field(default=None, repr=False)
     is_administrator: bool = False
@@ -189,7 +191,9 @@ class _AccessPlanner:
         return sorted({*prefixes.values(), *map(vhost.broker_name, exact)}), denied
 
     def _topic_permission(self, restriction: TopicPermission) -> None:
-        """Deny what RabbitMQ limits to certain routing keys, because ACL rules cannot name routing keys."""
+        """Translate a RabbitMQ topic permission. ACLs cannot name routing keys, so an operation that is limited to
+        certain keys is denied on the whole exchange.
+        """
         exchange = self._vhosts[restriction.vhost].broker_name(restriction.exchange)
         for verb, operation, action in (("write", WRITE, "publishing to"), ("read", ALTER, "binding to")):
             pattern = getattr(restriction, verb)
@@ -201,8 +205,8 @@ class _AccessPlanner:
 
 
 def _escaped_prefix(vhost: VirtualHost, prefix: str) -> str:
-    """Convert a prefix of AMQP names to a prefix of the broker's escaped names. Return "" if the prefix is too long or
-    already looks escaped.
+    """Convert a prefix of AMQP names to a prefix of the names under which raftmq stores them, in which special
+    characters are escaped. Return "" if the prefix is too long or already looks escaped.
     """
     padded = vhost.broker_name(f"{prefix}zzz")
     return padded.removesuffix("zzz") if padded.endswith("zzz") and not _ESCAPE.search(prefix) else ""

@@ -26,7 +26,9 @@ _Sequence = tuple[str, ...]
 
 @frozen
 class NameSet:
-    """Names and prefixes that an expression matches. The empty prefix stands for all names."""
+    """The exact names and the prefixes that a permission's regular expression matches. The empty prefix stands for all
+    names.
+    """
 
     names: frozenset[str] = frozenset()
     prefixes: frozenset[str] = frozenset()

@@ -245,7 +245,11 @@ class _Planner:
         if not exchange.durable:
             self._leave_out("exchanges", TEMPORARY, exchange.name)
         elif self._is_new(exchange, "exchanges", self._exchanges):
-            arguments = {name: value for name, value in exchange.arguments.items() if _is_of_exchanges(name, value)}
+            arguments = {
+                name: value
+                for name, value in exchange.arguments.items()
+                if _is_supported_exchange_argument(name, value)
+            }
             try:
                 self._exchanges[self._key(exchange.name)] = declarations.declared_exchange(
                     exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
@@ -307,7 +311,7 @@ class _Planner:
         self._plan.bindings[source, binding] = bound
 
 
-def _is_of_exchanges(name: str, value: Any) -> bool:
+def _is_supported_exchange_argument(name: str, value: Any) -> bool:
     """Return whether the AMQP listener supports this exchange argument."""
     try:
         return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)

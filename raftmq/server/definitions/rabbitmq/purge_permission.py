@@ -1,4 +1,4 @@
-"""Keeps an import from extending the permission to purge queues. This module does no I/O.
+"""Keeps imported ACL rules from letting a user purge queues that it could not purge before. This module does no I/O.
 
 Purging needs `alter` on the group "amqp", which applies to every queue that the user can see, in any virtual host. New
 rules can therefore combine with those that the cluster already has into a permission that neither gives alone.
