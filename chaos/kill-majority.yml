@@ -3,4 +3,4 @@ shows: Nothing is acknowledged without a quorum, and no acknowledged record is m
 duration: 22
 faults:
   - {fault: kill, target: majority, at: 5, lasts: 8}
-bounds: {unavailable_s_min: 4, leader_s: 15, acknowledged_s: 15}  # processes have to start first
+bounds: {unavailable_s_min: 4, leader_s: 15, acknowledged_s: 15}  # allows time for the killed nodes to restart

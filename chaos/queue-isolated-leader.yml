@@ -1,5 +1,5 @@
 name: queue-isolated-leader
-shows: A leader that is cut off while workers hold its messages confirms no settlement and grants no lease that is not committed.
+shows: A leader that is cut off while workers hold its messages confirms only committed acknowledgements and grants only committed leases.
 duration: 24
 workloads:
   - {workload: produce, producers: 1, rate: 60}

@@ -1,5 +1,5 @@
 name: queue-paused-worker
-shows: Workers that sleep past their leases do not block messages, and cannot settle those that they no longer hold.
+shows: Workers that sleep past their leases do not block messages, and cannot acknowledge those that they no longer hold.
 duration: 24
 workloads:
   - {workload: produce, producers: 1, rate: 60}
