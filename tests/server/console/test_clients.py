@@ -10,7 +10,7 @@ from playwright.async_api import Page, expect
 
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.auth import scram
-from tests.protocols.amqp.client import connected, rejection
+from tests.protocols.amqp.client import connected, dialled, rejection
 from tests.protocols.sqs.speaker import speaking
 from tests.server.console.api import Api
 from tests.server.console.visitor import HOSTILE, Visitor
@@ -58,6 +58,28 @@ async def test_a_hung_consumer_is_closed_and_dead_letters_are_moved_back(
     await page.goto("/#/topics/parcels/0@0")
     await expect(page.locator(".facts")).to_contain_text("ExchangeshopDelivery modetransientamqp0x 04 73")
     assert await page.locator("main img, main script").count() == 0
+
+
+async def test_a_queue_shows_its_virtual_host_and_policy(cluster: LocalCluster, page: Page, api: Api) -> None:
+    await api("Admin.CreateVirtualHost", name="live")
+    policy = {"vhost": "live", "name": "short", "pattern": "^refunds$", "definition": '{"max-length": 5}'}
+    await api("Admin.SetPolicy", policy=policy)
+    async with dialled(cluster.config.nodes[0].amqp_port) as amqp:
+        await amqp.open("guest", "guest", vhost="live")
+        await amqp.declare("refunds")
+        await amqp.declare("replies", lasts=False, exclusive=True)
+
+        await page.goto("/#/queues")
+        await expect(page.get_by_role("row", name="live~replies exclusive")).to_be_visible()
+        await Visitor(page).follow("live~refunds")
+        await expect(page.get_by_text("policy short")).to_be_visible()
+
+
+async def test_a_mirrored_topic_offers_no_publishing(page: Page, api: Api) -> None:
+    await api("Admin.CreateTopic", name="ledger", partitions=1, mirrorSource="another cluster")
+    await page.goto("/#/topics/ledger")
+    await expect(page.get_by_text("No records have been mirrored yet")).to_be_visible()
+    await expect(page.get_by_text("Publish a record")).to_have_count(0)
 
 
 async def test_users_and_acls(page: Page, api: Api) -> None:

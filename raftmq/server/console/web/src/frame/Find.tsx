@@ -7,6 +7,7 @@ import { useMatch, useNavigate } from "react-router";
 import { call } from "../api/client";
 import { queries } from "../api/queries";
 import { useDebounced } from "../parts/Fields";
+import { declared } from "../text/names";
 import { paths, positionOf } from "../text/paths";
 
 interface Result {
@@ -22,7 +23,11 @@ async function named(text: string): Promise<Result[]> {
   const wanted = { nameContains: text, limit: 100 };
   const lists = await Promise.allSettled([
     call("Monitoring.ListTopicActivity", wanted).then(({ topics }) =>
-      topics.map(({ topic, declaredName }) => ({ kind: "topic", name: declaredName || topic, to: paths.topic(topic) })),
+      topics.map(({ topic, declaredName }) => ({
+        kind: "topic",
+        name: declared(topic, declaredName) || topic,
+        to: paths.topic(topic),
+      })),
     ),
     call("Monitoring.ListGroupActivity", wanted).then(({ groups }) =>
       groups.map(({ group }) => ({ kind: "group", name: group, to: paths.group(group) })),
@@ -30,7 +35,7 @@ async function named(text: string): Promise<Result[]> {
     call("Monitoring.ListQueueActivity", wanted).then(({ queues }) =>
       queues.map(({ topic, group, declaredName }) => ({
         kind: `queue of ${topic}`,
-        name: declaredName || group,
+        name: declared(topic, declaredName) || group,
         to: paths.queue(topic, group),
       })),
     ),

@@ -2,9 +2,16 @@
 
 export const PROTOCOLS: Record<string, string> = { grpc: "gRPC", kafka: "Kafka", amqp: "AMQP", sqs: "SQS" };
 
+/** Prefix an AMQP name with its virtual host, as the command line does. Names in "/" have no prefix. */
+export const inVirtualHost = (vhost: string, name: string) => (vhost && vhost !== "/" ? `${vhost}~${name}` : name);
+
+/** Return the AMQP or SQS name of the queue that `topic` stores, with its virtual host, or "" if it has none. */
+export const declared = (topic: string, declaredName: string) =>
+  declaredName && inVirtualHost(unescaped(/^(.*)~/.exec(topic)?.[1] ?? ""), declaredName);
+
 /** Return a queue's AMQP or SQS name, or else its group and topic. */
 export const queueName = ({ declaredName, group, topic }: { declaredName: string; group: string; topic: string }) =>
-  declaredName || `${group} (${topic})`;
+  declared(topic, declaredName) || `${group} (${topic})`;
 
 /** Undo the escapes in an AMQP name that is stored as a topic or exchange: "pdf_x3a_render" is "pdf:render". */
 export const unescaped = (name: string) =>

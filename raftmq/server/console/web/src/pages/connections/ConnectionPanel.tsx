@@ -76,7 +76,10 @@ function Details({ connection, done }: { connection: Connection; done: () => voi
       <Facts
         of={[
           ["Client", connection.clientName || "–"],
-          ["Protocol", PROTOCOLS[protocol]],
+          [
+            "Protocol",
+            connection.vhost ? `${PROTOCOLS[protocol]}, virtual host ${connection.vhost}` : PROTOCOLS[protocol],
+          ],
           ["Address", address],
           ["User", connection.user || "anonymous"],
           ["Connected", `to node ${connection.nodeId}, for ${span(milliseconds(connection.connectedFor))}`],

@@ -11,7 +11,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Page, Section, Tabs } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
 import { useUrl } from "../../parts/url";
-import { PROTOCOLS, queueName } from "../../text/names";
+import { declared, PROTOCOLS, queueName } from "../../text/names";
 import { number, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
@@ -26,11 +26,14 @@ export function QueuePage() {
   const listed = useApi("Monitoring.ListQueueActivity", { topic, nameContains: group }).data;
   const activity = listed?.queues.find((one) => one.group === group);
   const sources = activity?.deadLetterSources ?? [];
+  const { policy, operatorPolicy } = query.data?.group ?? {};
   const about = (
     <>
       {activity?.declaredName ? `${PROTOCOLS[group]} queue` : "Queue group"} on topic{" "}
       <Link to={paths.topic(topic)}>{topic}</Link>
       {query.data && ` · ${number(sum(query.data.partitions, (part) => part.done))} completed`}
+      {policy && ` · policy ${policy}`}
+      {operatorPolicy && ` · operator policy ${operatorPolicy}`}
       {sources.length > 0 && " · receives the dead letters of "}
       {sources.map((source, position) => (
         <Fragment key={`${source.topic}/${source.group}`}>
@@ -41,7 +44,11 @@ export function QueuePage() {
     </>
   );
   return (
-    <Page title={activity?.declaredName || group} about={about} command={raftmq("queue describe", topic, group)}>
+    <Page
+      title={declared(topic, activity?.declaredName ?? "") || group}
+      about={about}
+      command={raftmq("queue describe", topic, group)}
+    >
       <Loaded query={query}>
         {(described) => (
           <Queue key={group} queue={{ topic, group }} described={described} activity={activity} tab={tab} />
@@ -103,6 +110,9 @@ function Queue({ queue, described, activity, tab }: Props) {
         />
       </div>
       {isConsumers && <QueueConsumers queue={queue} />}
+      {isSettings && described.group?.effectiveSettings && (
+        <p className="note">A policy overrides some of these settings. Run "raftmq queue describe" to see which.</p>
+      )}
       {isSettings && <QueueSettings queue={queue} />}
       {isMessages && state === "parked" && counts.parked > 0 && <DeadLetters queue={queue} count={counts.parked} />}
       {isMessages && <Messages queue={queue} state={state} />}

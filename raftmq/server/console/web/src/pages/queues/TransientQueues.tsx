@@ -5,9 +5,12 @@ import { useApi } from "../../api/queries";
 import type { TemporaryQueue } from "../../api/schema";
 import { Section } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
+import { inVirtualHost } from "../../text/names";
 import { count, number, size } from "../../text/numbers";
 
 const SHOWN = 100;
+
+const nameOf = ({ vhost, name }: TemporaryQueue) => inVirtualHost(vhost, name);
 
 const flagsOf = ({ exclusive, autoDelete }: TemporaryQueue) =>
   [exclusive && "exclusive", autoDelete && "auto-delete"].filter(Boolean).join(", ");
@@ -16,7 +19,7 @@ const Consumers = ({ name, consumers }: TemporaryQueue) =>
   consumers ? <Link to={`/connections?${new URLSearchParams({ name })}`}>{number(consumers)}</Link> : "0";
 
 const COLUMNS: Column<TemporaryQueue>[] = [
-  { name: "Queue", className: "fill", cell: (row) => row.name, sort: (row) => row.name },
+  { name: "Queue", className: "fill", cell: nameOf, sort: nameOf },
   { name: "Flags", className: "wide", cell: (row) => flagsOf(row) || "–" },
   { name: "Node", className: "n wide", cell: (row) => row.nodeId, sort: (row) => row.nodeId },
   { name: "Consumers", className: "n", cell: Consumers, sort: (row) => row.consumers },
@@ -31,7 +34,7 @@ export function TransientQueues({ nameContains }: { nameContains: string }) {
   const more = Number(data.total) - rows.length;
   return (
     <Section title="Transient AMQP queues" beside={<span className="soft">Kept in memory, and not replicated</span>}>
-      <Table label="Transient queues" columns={COLUMNS} rows={rows} id={(row) => `${row.nodeId}/${row.name}`} />
+      <Table label="Transient queues" columns={COLUMNS} rows={rows} id={(row) => `${row.nodeId}/${nameOf(row)}`} />
       {more > 0 && <p className="soft">Not shown: {count(more, "more queue")} with fewer messages.</p>}
     </Section>
   );

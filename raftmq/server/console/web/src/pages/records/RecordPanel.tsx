@@ -43,9 +43,11 @@ function Opened({ topic, position }: Omit<Props, "closed">) {
                 record={record}
                 facts={[["Appended", <Time key="time" at={found.record?.appendTimeMs} precise />]]}
               >
-                <button type="button" onClick={() => setCopying(true)}>
-                  Edit and republish
-                </button>
+                {!topic.mirrorSource && (
+                  <button type="button" onClick={() => setCopying(true)}>
+                    Edit and republish
+                  </button>
+                )}
               </Content>
             )}
             <RecordHistory topic={topic.name} position={position} />

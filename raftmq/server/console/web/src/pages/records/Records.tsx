@@ -67,7 +67,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
             <button type="button" disabled={saving.isPending} onClick={() => saving.mutate()}>
               Export
             </button>
-            {!open && <FormOpener>New record</FormOpener>}
+            {!open && !topic.mirrorSource && <FormOpener>New record</FormOpener>}
           </div>
         </div>
         <Failure error={saving.error ?? followed.error} />
@@ -96,7 +96,10 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
                 {!rows.length && search.by && (
                   <Empty title={pages.hasNextPage ? "Nothing found so far" : "Nothing found"} />
                 )}
-                {!rows.length && !search.by && (
+                {!rows.length && !search.by && topic.mirrorSource && (
+                  <Empty title="No records have been mirrored yet" />
+                )}
+                {!rows.length && !search.by && !topic.mirrorSource && (
                   <Empty title="No records" command={`echo hello | ${raftmq("produce", topic.name)}`}>
                     Publish one here, or in a terminal:
                   </Empty>
@@ -115,7 +118,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
         </Loaded>
         {open && <RecordPanel topic={topic} position={open} closed={paths.topic(topic.name) + url.search} />}
       </section>
-      {!open && (
+      {!open && !topic.mirrorSource && (
         <FormPanel title="Publish a record">
           <Publish topic={topic} />
         </FormPanel>

@@ -12,6 +12,7 @@ import { Empty, Page, State } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
 import { type Edits, FoldedSettings, wordsOf } from "../../parts/Settings";
 import { type Column, Table } from "../../parts/Table";
+import { declared } from "../../text/names";
 import { milliseconds, number, rate, size } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { LagTime } from "../groups/Lag";
@@ -25,7 +26,7 @@ function known(topic: TopicActivity, text: string): string {
 function Name({ topic }: { topic: TopicActivity }) {
   return (
     <>
-      {topic.declaredName || topic.topic}{" "}
+      {declared(topic.topic, topic.declaredName) || topic.topic}{" "}
       {topic.leaderless > 0 && <State tone="bad">{topic.leaderless} without a leader</State>}
       {!topic.leaderless && topic.underReplicated > 0 && (
         <State tone="warn">{topic.underReplicated} under-replicated</State>
