@@ -48,7 +48,7 @@ nav:
       - reference/metrics.md
       - reference/chaos.md
       - gRPC API:
-          - reference/grpc/index.md
+          - Overview: reference/grpc/index.md
           - reference/grpc/broker.md
           - reference/grpc/groups.md
           - reference/grpc/queue.md
@@ -70,6 +70,7 @@ nav:
           - Types: reference/python/types.md
           - Blocking client: reference/python/blocking.md
           - reference/python/simulator.md
+      - docs/message-format.md
       - docs/speed.md
       - docs/glossary.md
       - CHANGELOG.md
@@ -83,7 +84,7 @@ nav:
 # The site makes no requests to other hosts. Web fonts, `repo_url`, analytics and Mermaid diagrams would all make some.
 theme:
   font: false
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default

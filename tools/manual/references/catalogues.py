@@ -15,8 +15,8 @@ def errors_page() -> str:
         "# Errors",
         "Every error has a stable reason, such as `UNKNOWN_TOPIC`. Python raises the class of that reason, and gRPC "
         "clients read it from the [trailers](../docs/grpc.md#errors). The *outcome* says whether the request took "
-        "effect. This page gives the default outcome, so check that of the error itself. A *retriable* request may "
-        "succeed later. This page groups the errors by gRPC status.",
+        "effect. This page shows the usual outcome, but an individual error can have another, so always read it from "
+        "the error. A *retriable* request may succeed later. The errors are grouped by gRPC status.",
     ]
     errors = sorted(RaftmqError.by_reason.values(), key=lambda error: (error.code, error.reason))
     for code, members in groupby(errors, key=lambda error: error.code):
