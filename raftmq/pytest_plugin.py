@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def raftmq_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
     """Start a three-node raftmq cluster for all protocols, with methods to kill, pause, partition and heal nodes."""
-    from raftmq.cli.supervisor import LocalCluster
+    from raftmq.cli.local_cluster import LocalCluster
     from raftmq.testing.chaos.fixture_cluster import ScriptedCluster
 
     with ScriptedCluster(tmp_path_factory.mktemp("raftmq"), LocalCluster) as cluster:

@@ -1,7 +1,8 @@
 """The settings of topics and of queue groups. Each setting is declared by one field.
 
-``raftmq.common.schema`` derives from the fields: checks, defaults, the conversion to API messages and log events,
-``NAME=VALUE`` on the command line, and the tables in the docs. The modules that apply a setting describe its effect.
+``raftmq.common.settings_schema`` derives from the fields: checks, defaults, the conversion to API messages and log
+events, ``NAME=VALUE`` on the command line, and the tables in the docs. The modules that apply a setting describe its
+effect.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Literal
 
-from raftmq.common.frozen import frozen
-from raftmq.common.schema import AGE_MAX_MS, Kind, Schema, setting
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, setting
 
 COUNT, BYTES, MILLISECONDS, BOOL, CHOICE, TEXT = Kind
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000

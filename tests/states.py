@@ -13,19 +13,19 @@ from enum import Enum
 from typing import Any, TypeVar
 
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.producers import BatchMetadata
-from raftmq.core.partition.queues.group import QueueGroup
-from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.partition.producer_state import BatchMetadata
+from raftmq.core.partition.queues.delivery_index import Dispatch, Line, OffsetsByHash, Schedule
+from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.leases import Leases
-from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.records import Column, HeldRecords, Parked, ProcessedKeys, Records
+from raftmq.core.partition.queues.record_state import Column, HeldRecords, Parked, ProcessedKeys, Records
+from raftmq.core.partition.queues.state_machine import Queues
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.state_machine_factory import LogMachine
-from raftmq.core.transactions.machine import TransactionsMachine
-from raftmq.node.interfaces import StateKind
+from raftmq.core.transactions.state_machine import TransactionsMachine
+from raftmq.node.io_interfaces import StateKind
 
 Machine = TypeVar("Machine", bound=LogMachine)
 

@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 
 LOADED_LATER = (
-    "raftmq.protocols.amqp.front_end",
+    "raftmq.protocols.amqp.server",
     "raftmq.server.console.pages",
-    "raftmq.protocols.kafka.front_end",
+    "raftmq.protocols.kafka.server",
     "raftmq.server.observe.endpoints",
     "raftmq.protocols.sqs.handler",
     "raftmq.client.blocking",

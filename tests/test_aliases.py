@@ -27,7 +27,7 @@ print(raftmq.survey.types.__name__, rules.__name__, router.__name__, partition_f
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [
         "raftmq.common.health.types",
-        "raftmq.common.auth.rules",
+        "raftmq.common.auth.acl_rules",
         "raftmq.client._net.router",
         "raftmq.core.records.batch",
     ]

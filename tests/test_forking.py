@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.port_owners import command_line
+from raftmq.cli.process_lookup import command_line
 from tests.cli.conftest import ENVIRONMENT
 from tests.forking import COMMAND, Forks
 

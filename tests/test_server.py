@@ -16,15 +16,15 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.types import Acks
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
 from raftmq.errors import RaftmqError, Unavailable
-from raftmq.node.assembly import NodeCore
-from raftmq.node.interfaces import StorageError, StorageExhausted
-from raftmq.node.storage.directory import MARKER
+from raftmq.node.io_interfaces import StorageError, StorageExhausted
+from raftmq.node.storage.data_directory import MARKER
+from raftmq.node.wiring import NodeCore
 from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, run
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import configuration, free_ports

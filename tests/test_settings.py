@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.common.schema import AGE_MAX_MS, Kind, Schema, Setting
+from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, Setting
 from raftmq.errors import InvalidArgument
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings

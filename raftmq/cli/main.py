@@ -77,8 +77,8 @@ overview uses these copies, because importing all commands takes seconds."""
 VERBS = {verb: summary for section in SECTIONS.values() for verb, summary in section.items()}
 
 _MODULES = {
-    "up": "nodes",
-    "down": "nodes",
+    "up": "up_down",
+    "down": "up_down",
     "request": "publish",
     "demo": "demo.command",
     "bench": "bench.command",
@@ -99,9 +99,9 @@ def module_of(verb: str) -> str:
 
 def build(verbs: Iterable[str] = tuple(VERBS)) -> typer.Typer:
     """Build the command-line application with the given subcommands."""
-    from raftmq.cli import root
+    from raftmq.cli import root_command
 
-    app = root.app()
+    app = root_command.app()
     for verb in verbs:
         module = import_module(module_of(verb))
         if hasattr(module, "app"):
@@ -173,7 +173,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)  # exit_codes.ExitCode.INTERRUPTED, which may not be imported yet
     except Exception as error:  # noqa: BLE001  errors before a command's work, such as in its options
-        from raftmq.cli import runtime
+        from raftmq.cli import command_runner
 
-        sys.exit(runtime.explain_error(error))
+        sys.exit(command_runner.explain_error(error))
     sys.exit(0)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 import typer
 
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
-from raftmq.cli.times import meant_by, time_of
+from raftmq.cli.time_options import meant_by, time_of
 from raftmq.errors import OffsetOutOfRange
 
 if TYPE_CHECKING:

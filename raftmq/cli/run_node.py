@@ -14,9 +14,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftmq.common.processes import process_directories
+from raftmq.common.process_layout import process_directories
 from raftmq.config.address import Address
-from raftmq.config.locations import (
+from raftmq.config.default_paths import (
     BOOTSTRAP_VARIABLE,
     CONFIG_VARIABLE,
     DEFAULT_CONFIG,
@@ -65,7 +65,7 @@ def load_node() -> None:
         for name in hidden:
             del sys.modules[name]
     import_module("raftmq.server.main")
-    import_module("raftmq.config.reading")
+    import_module("raftmq.config.loader")
 
 
 def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -> int:
@@ -74,8 +74,8 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
     Without `config`, it is a development node. `options` are overrides in the form ``KEY=VALUE``.
     """
     load_node()
+    from raftmq.config.loader import load, load_development
     from raftmq.config.overrides import variables_without_prefix
-    from raftmq.config.reading import load, load_development
     from raftmq.server import main as server
 
     for name, meant in variables_without_prefix(os.environ):
@@ -160,10 +160,10 @@ def _development_summary(node: NodeConfig) -> str:
 
 def _name_holders(host: NodeConfig) -> None:
     """Report which processes hold the node's ports, if a port conflict prevented it from starting."""
-    from raftmq.cli import output, port_owners
+    from raftmq.cli import output, process_lookup
 
     for port in (port for node in (host, *host.additional_processes) for port in node.entry.ports.values()):
-        if by := port_owners.holder(port):
+        if by := process_lookup.holder(port):
             output.complain(
                 f"port {port} is taken by {by}",
                 "stop that process, or give the node other ports. If the process is this same node and does not "

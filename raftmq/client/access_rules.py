@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
 from raftmq.common.auth import roles
-from raftmq.common.auth.roles import Role
-from raftmq.common.auth.rules import (
+from raftmq.common.auth.acl_rules import (
     Operation,
     Resource,
     Rule,
@@ -21,6 +20,7 @@ from raftmq.common.auth.rules import (
     rule_to_proto,
     with_rules,
 )
+from raftmq.common.auth.roles import Role
 from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN, Verifier, make_verifiers
 from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict, Unpack
 
-from raftmq.client._net import convert
-from raftmq.client._net.convert import checked, to_duration, unknown_option
+from raftmq.client._net import protobuf_conversion
+from raftmq.client._net.protobuf_conversion import checked, to_duration, unknown_option
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.access_rules import RuleAdmin
 from raftmq.client.queue_admin import settings_to_proto
@@ -16,7 +16,7 @@ from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
 from raftmq.client.virtual_hosts import VirtualHostAdmin
 from raftmq.common import grpc_status
-from raftmq.common.schema import Value
+from raftmq.common.settings_schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
 from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -159,7 +159,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             )
         if not validate_only and not self._router.metadata.learn(name, response.topic, response.metadata_version):
             await self._router.refresh_quietly()
-        return convert.topic(response.topic)
+        return protobuf_conversion.topic(response.topic)
 
     async def create_topics(
         self,
@@ -193,7 +193,9 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             if error is not None and not (exist_ok and isinstance(error, AlreadyExists)):
                 error.metadata["topic"] = topic.name
                 raise error
-            found.append(await self._router.metadata.topic(topic.name) if error else convert.topic(result.topic))
+            found.append(
+                await self._router.metadata.topic(topic.name) if error else protobuf_conversion.topic(result.topic)
+            )
         return tuple(found)
 
     async def alter_topic(
@@ -260,7 +262,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         response = await self._write(lambda node: node.admin.AlterTopic, request, timeout_ms)
         if not validate_only:
             await self._router.refresh_quietly()
-        return convert.topic(response.topic)
+        return protobuf_conversion.topic(response.topic)
 
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
@@ -294,7 +296,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
     async def list_topics(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[TopicDescription, ...]:
         """Return all topics, sorted by name."""
         response = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
-        return tuple(convert.topic(t) for t in sorted(response.topics, key=lambda t: t.name))
+        return tuple(protobuf_conversion.topic(t) for t in sorted(response.topics, key=lambda t: t.name))
 
     async def describe_topic(
         self, name: str, *, touch: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -305,7 +307,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         """
         request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
         response = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
-        return convert.topic(response.topic)
+        return protobuf_conversion.topic(response.topic)
 
     async def describe_producers(
         self,
@@ -332,7 +334,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             request.page_size = PAGE if limit is None else min(PAGE, limit - len(found))
             response = await self._read(lambda node: node.broker.DescribeProducers, request, timeout_ms)
             found += [
-                convert.producer(partition.partition, info)
+                protobuf_conversion.producer(partition.partition, info)
                 for partition in response.partitions
                 for info in partition.producers
             ]

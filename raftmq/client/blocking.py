@@ -42,9 +42,9 @@ from raftmq.client._blocking.key_value_table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
 from raftmq.client._consume.commits import RebalanceCallback
 from raftmq.client._consume.membership import Partition
-from raftmq.client._net.callbacks import is_async
-from raftmq.client._net.convert import in_range
+from raftmq.client._net.callback_executor import is_async
 from raftmq.client._net.event_loop import LoopThread, Waited, refuse_after_fork
+from raftmq.client._net.protobuf_conversion import in_range
 from raftmq.client._produce.delivery_callbacks import Deliveries
 from raftmq.client._produce.delivery_callbacks import DeliveryCallback as DeliveryCallback
 from raftmq.client.client import Client

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._instrumentation import traced
-from raftmq.client._net.callbacks import is_async
+from raftmq.client._net.callback_executor import is_async
 from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
-from raftmq.client._net.convert import in_range
 from raftmq.client._net.login import Secret, session_of
+from raftmq.client._net.protobuf_conversion import in_range
 from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client._produce.accumulator import ProducerSettings
-from raftmq.client._produce.records import check_acks
+from raftmq.client._produce.record_encoding import check_acks
 from raftmq.client._produce.transaction_manager import (
     TIMEOUT_MS_MAX,
     TIMEOUT_MS_MIN,

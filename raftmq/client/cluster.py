@@ -8,10 +8,10 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client._net import convert
-from raftmq.client._net.callbacks import call
+from raftmq.client._net import protobuf_conversion
+from raftmq.client._net.callback_executor import call
 from raftmq.client._net.connection import NodeChannel
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache
 from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.client.types import (
@@ -70,11 +70,11 @@ class _SurveyCollector:
             return f"node {answered} can reach it, but is too old to forward the request"
         if not node:
             self.channels[answered] = channel
-        self.views[answered] = convert.cluster(described)
+        self.views[answered] = protobuf_conversion.cluster(described)
         if isinstance(listed, BaseException) or listed.header.node_id != answered:
             self.replicas[answered] = None  # a node that is too old to forward the request responded itself
         else:
-            self.replicas[answered] = tuple(map(convert.replica, listed.replicas))
+            self.replicas[answered] = tuple(map(protobuf_conversion.replica, listed.replicas))
         return ""
 
     def reaching(self, node: int) -> NodeChannel:
@@ -170,7 +170,7 @@ class Cluster(ClientPart):
         """Return the nodes and topics as the first responding node knows them. Use `survey` to query all nodes."""
         request = cluster_pb2.DescribeClusterRequest()
         response = await self._read(lambda node: node.cluster.DescribeCluster, request, timeout_ms)
-        return convert.cluster(response)
+        return protobuf_conversion.cluster(response)
 
     async def nodes(self) -> tuple[NodeDescription, ...]:
         """Return the nodes as any one node knows them, sorted by id. This works without a controller."""
@@ -183,7 +183,7 @@ class Cluster(ClientPart):
         response = await channel.call(
             channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=timeout_ms
         )
-        return convert.server(response)
+        return protobuf_conversion.server(response)
 
     async def list_replicas(
         self, node_id: int, topics: Sequence[str] = (), *, at_log_index: int = 0, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -196,7 +196,7 @@ class Cluster(ClientPart):
         channel = await self._channel(node_id)
         request = checked(cluster_pb2.ListReplicasRequest)(topics=topics, at_log_index=at_log_index)
         response = await channel.call(channel.cluster.ListReplicas, request, timeout_ms=timeout_ms)
-        return tuple(convert.replica(replica) for replica in response.replicas)
+        return tuple(protobuf_conversion.replica(replica) for replica in response.replicas)
 
     async def transfer_leader(
         self, topic: str, partition: int, to_node: int | None = None, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -222,7 +222,7 @@ class Cluster(ClientPart):
         """
         request = checked(cluster_pb2.RaiseClusterVersionRequest)(version=version, validate_only=validate_only)
         response = await self._write(lambda node: node.cluster.RaiseClusterVersion, request, timeout_ms)
-        return convert.cluster_version(response.version)
+        return protobuf_conversion.cluster_version(response.version)
 
     async def _channel(self, node_id: int) -> NodeChannel:
         if node_id not in self._router.metadata.image.nodes:
@@ -312,13 +312,13 @@ class Cluster(ClientPart):
         """
         request = cluster_pb2.ListOperationsRequest()
         response = await self._read(lambda node: node.cluster.ListOperations, request, timeout_ms)
-        return tuple(convert.operation(operation) for operation in response.operations)
+        return tuple(protobuf_conversion.operation(operation) for operation in response.operations)
 
     async def operation(self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> OperationDescription:
         """Return the state of a cluster operation, such as a node drain or a replica move. Raises UnknownOperation."""
         request = checked(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
         response = await self._read(lambda node: node.cluster.GetOperation, request, timeout_ms)
-        return convert.operation(response.operation)
+        return protobuf_conversion.operation(response.operation)
 
     async def cancel_operation(
         self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -330,7 +330,7 @@ class Cluster(ClientPart):
         """
         request = checked(cluster_pb2.CancelOperationRequest)(operation_id=operation_id)
         response = await self._write(lambda node: node.cluster.CancelOperation, request, timeout_ms)
-        return convert.operation(response.operation)
+        return protobuf_conversion.operation(response.operation)
 
     async def wait(
         self,
@@ -381,7 +381,7 @@ class Cluster(ClientPart):
 
     async def _begin(self, method: Callable[[NodeChannel], Any], request: Any, timeout_ms: int) -> OperationDescription:
         response = await self._write(method, request, timeout_ms)
-        return convert.operation(response.operation)
+        return protobuf_conversion.operation(response.operation)
 
 
 def _group(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:

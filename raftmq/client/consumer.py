@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Literal, Self
 
 from raftmq.client._consume.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
-from raftmq.client._net import convert
-from raftmq.client._net.convert import checked, partitions_of, to_timestamp
+from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
+from raftmq.client._net.protobuf_conversion import checked, partitions_of, to_timestamp
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
@@ -78,7 +78,7 @@ async def _ask(
     response = await router.to_partition(
         topic, partitions[0], lambda node: node.broker.ListOffsets, asked, timeout_ms=timeout_ms
     )
-    bounds = {p.partition: convert.offsets(p) for p in response.partitions}
+    bounds = {p.partition: protobuf_conversion.offsets(p) for p in response.partitions}
     missing = sorted(set(partitions) - set(bounds))
     if missing:
         raise InternalError(f"the response is missing partitions {missing} of {topic}")

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, cast, get_args
 
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.errors import InvalidArgument, RaftmqError

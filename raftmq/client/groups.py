@@ -22,7 +22,7 @@ from raftmq.client._consume.commits import (
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
 from raftmq.client._instrumentation import traced
-from raftmq.client._net.convert import checked, in_range, to_timestamp, unknown_option
+from raftmq.client._net.protobuf_conversion import checked, in_range, to_timestamp, unknown_option
 from raftmq.client._net.router import ClientPart, Router, Select
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write

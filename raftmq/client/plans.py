@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import ClientPart
 from raftmq.v1 import plans_pb2
 

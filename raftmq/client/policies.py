@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import admin_pb2

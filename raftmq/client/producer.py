@@ -7,8 +7,8 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
-from raftmq.client._net.convert import checked
 from raftmq.client._net.event_loop import LoopAffinity
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import (
     BATCH_HEADER_BYTES,
@@ -17,7 +17,7 @@ from raftmq.client._produce.accumulator import (
     ProducerBatch,
     ProducerSettings,
 )
-from raftmq.client._produce.records import RECORD_BYTES, check_are_records, encode, encode_batch
+from raftmq.client._produce.record_encoding import RECORD_BYTES, check_are_records, encode, encode_batch
 from raftmq.client._produce.sender import Identities, PartitionSender, ProducerIdManager
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
 from raftmq.core.records.batch import partition_for_key

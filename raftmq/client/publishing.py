@@ -20,11 +20,11 @@ from typing import Any, Protocol, Self
 from uuid import uuid4
 
 from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._net import convert
-from raftmq.client._net.convert import checked
+from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import LoopAffinity
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import Reply, Router, Select
-from raftmq.client._produce.records import check_acks, to_record
+from raftmq.client._produce.record_encoding import check_acks, to_record
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
 from raftmq.client.retry import Result, may_retry_read
@@ -98,7 +98,7 @@ class _Attempts:
 
     def receipt(self, wire: types_pb2.Receipt) -> BatchReceipt:
         latency_us = int((self._loop.time() - self._began) * 1_000_000)
-        return convert.receipt(wire, latency_us=latency_us, attempts=self._count)
+        return protobuf_conversion.receipt(wire, latency_us=latency_us, attempts=self._count)
 
 
 class _Publish:

@@ -15,15 +15,15 @@ from socket import gethostname
 from typing import TYPE_CHECKING, Self
 
 from raftmq.client._net.connection import Load
-from raftmq.client._net.convert import in_range, partitions_of
 from raftmq.client._net.event_loop import LoopAffinity
+from raftmq.client._net.protobuf_conversion import in_range, partitions_of
 from raftmq.client._net.router import Router
+from raftmq.client._queue.acknowledgements import AckReceipt as AckReceipt
+from raftmq.client._queue.acknowledgements import Results, Settler, SettleResult, tokens_of
 from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAcknowledged
 from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
 from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client._queue.prefetch import Demand
-from raftmq.client._queue.settling import AckReceipt as AckReceipt
-from raftmq.client._queue.settling import Results, Settler, SettleResult, tokens_of
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas

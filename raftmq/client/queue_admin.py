@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack
 
-from raftmq.client._net.convert import checked, in_range, to_duration, to_timestamp, unknown_option
+from raftmq.client._net.protobuf_conversion import checked, in_range, to_duration, to_timestamp, unknown_option
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
-from raftmq.client._queue.settling import SettleKind, SettleOptions, settle_request
+from raftmq.client._queue.acknowledgements import SettleKind, SettleOptions, settle_request
 from raftmq.client.retry import may_retry_read, may_retry_receive
 from raftmq.client.temporary_queues import TemporaryQueues
 from raftmq.common import grpc_status

@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
 from raftmq.client._net.event_loop import check_loop, is_cancelled
+from raftmq.client._queue.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client._queue.leases import Delivery, Leases
 from raftmq.client._queue.leases import Lease as Lease
-from raftmq.client._queue.settling import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.tracing import processing, sending, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable

@@ -17,7 +17,7 @@ from typing import Any, Generic, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
 from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._net.callbacks import is_async
+from raftmq.client._net.callback_executor import is_async
 from raftmq.client._net.router import Router
 from raftmq.client.consumer import Consumer, list_offsets
 from raftmq.client.retry import may_retry_read

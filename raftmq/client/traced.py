@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftmq.client._consume.commits import Owned
 from raftmq.client._consume.fetcher import FetchedBatch, PartitionFetcher
-from raftmq.client._produce.records import RECORD_BYTES, check_are_records
+from raftmq.client._produce.record_encoding import RECORD_BYTES, check_are_records
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client._queue.handler_loop import AsyncHandle
 from raftmq.client.consumer import Consumer

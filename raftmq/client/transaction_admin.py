@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from raftmq.client._consume.membership import CoordinatorCalls, Partition
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import transactions_pb2

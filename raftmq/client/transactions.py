@@ -22,7 +22,7 @@ from raftmq.client._consume.membership import Partition
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._produce.transaction_manager import TransactionManager, TransactionSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
-from raftmq.client._queue.settling import Settler
+from raftmq.client._queue.acknowledgements import Settler
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage, after_earlier_ones
 from raftmq.client.retry import with_outcome

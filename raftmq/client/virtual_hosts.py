@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftmq.client._net.convert import checked
+from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
-from raftmq.common.protobuf import from_message
+from raftmq.common.protobuf_conversion import from_message
 from raftmq.v1 import admin_pb2
 
 

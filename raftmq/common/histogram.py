@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 """The bucket bounds for durations, which range from a fast fsync to a disk or quorum that is in trouble."""

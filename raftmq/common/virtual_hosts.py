@@ -19,7 +19,7 @@ import hashlib
 import re
 from functools import lru_cache
 
-from raftmq.common.auth.rules import NAME_MAX, VHOST_SEPARATOR, is_own
+from raftmq.common.auth.acl_rules import NAME_MAX, VHOST_SEPARATOR, is_own
 
 NAME_BYTES_MAX = 255
 """The maximum length of the name of a virtual host, which AMQP sets."""

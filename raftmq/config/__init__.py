@@ -11,9 +11,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftmq.config.address import Address, is_wildcard
-from raftmq.config.locations import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, ConfigError
+from raftmq.config.default_paths import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, ConfigError
 
 if TYPE_CHECKING:
+    from raftmq.config.loader import dump, load, parse
     from raftmq.config.models import (
         CONTROLLER_VOTERS_MAX,
         ClusterConfig,
@@ -23,12 +24,11 @@ if TYPE_CHECKING:
         NodeEntry,
         Timeouts,
     )
-    from raftmq.config.reading import dump, load, parse
 else:
 
     def __getattr__(name: str) -> object:
         if name in __all__:
-            return getattr(import_module(f"{__name__}.{'reading' if name.islower() else 'models'}"), name)
+            return getattr(import_module(f"{__name__}.{'loader' if name.islower() else 'models'}"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -15,12 +15,12 @@ import stat
 from pathlib import Path
 
 from raftmq.common.auth.access_keys import new_seed
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls import any_node_name, node_name
-from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use
+from raftmq.common.tls.certificate_authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use
 from raftmq.common.tls.pem import read
+from raftmq.config.loader import load
 from raftmq.config.models import ADMIN_FILE, ClusterConfig, Permissions, Tls
-from raftmq.config.reading import load
 
 
 @frozen

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator
 
-from raftmq.config.fields import Host, Model, OptionalPath, Port, ReachableHost
+from raftmq.config.field_types import Host, Model, OptionalPath, Port, ReachableHost
 
 ADVERTISED_PORTS = ("client_port", "kafka_port")
 """The ports of the protocols whose clients learn the addresses of other nodes from the cluster."""

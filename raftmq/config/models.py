@@ -24,18 +24,18 @@ from pydantic import (
     model_validator,
 )
 
-from raftmq.common.auth.callers import AlternativeNameKind, user_name_problem
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.principals import AlternativeNameKind, user_name_problem
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
-from raftmq.common.processes import PROCESSES_MAX, directory_name, process_ids
-from raftmq.common.schema import AGE_MAX_MS
+from raftmq.common.process_layout import PROCESSES_MAX, directory_name, process_ids
+from raftmq.common.settings_schema import AGE_MAX_MS
 from raftmq.common.tls import NodeFiles
 from raftmq.common.tls import Tls as ClientFiles
 from raftmq.config.address import Address, is_loopback
-from raftmq.config.fields import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
-from raftmq.config.fields import Model as Model
+from raftmq.config.default_paths import ConfigError
+from raftmq.config.field_types import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
+from raftmq.config.field_types import Model as Model
 from raftmq.config.listeners import ADVERTISED_PORTS, ListenerEntry, ListenerName
-from raftmq.config.locations import ConfigError
 from raftmq.core.raft.membership import majority
 
 CONTROLLER_VOTERS_MAX = 5

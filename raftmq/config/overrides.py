@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any, get_origin
 
-from raftmq.common.frozen import frozen
-from raftmq.config.key_tree import is_text, item_type, keys_of
-from raftmq.config.locations import OVERRIDE_PREFIX, ConfigError
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.config.default_paths import OVERRIDE_PREFIX, ConfigError
+from raftmq.config.key_lookup import is_text, item_type, keys_of
 from raftmq.config.models import ClusterConfig
 
 NODES = "nodes"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
-from raftmq.core.consumer_groups.machine import GroupsMachine
-from raftmq.core.metadata.machine import MetadataMachine
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 
 LogMachine = PartitionMachine | GroupsMachine | TransactionsMachine
 """The state machine of any Raft group except the controller's."""

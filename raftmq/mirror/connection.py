@@ -7,7 +7,7 @@ from collections.abc import Collection
 from raftmq.client._net.router import Reply, Request, Select
 from raftmq.client.client import Client
 from raftmq.client.retry import may_retry_read, may_retry_write
-from raftmq.mirror.calls import TIMEOUT_MS
+from raftmq.mirror.rpc_helpers import TIMEOUT_MS
 from raftmq.mirror.source import Bounds, Commit, Partition
 from raftmq.v1 import broker_pb2, groups_pb2
 

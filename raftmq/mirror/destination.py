@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
-from raftmq.core.records.mirrored import record_offsets
+from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import OffsetOutOfRange
-from raftmq.mirror.batches import BATCH_BYTES, Append
+from raftmq.mirror.batch_builder import BATCH_BYTES, Append
 from raftmq.mirror.connection import Connection
 from raftmq.mirror.source import Bounds, MirrorError, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS

@@ -14,10 +14,10 @@ from confluent_kafka import ConsumerGroupState, IsolationLevel, KafkaError, Kafk
 from confluent_kafka import admin as _admin
 from confluent_kafka.admin import AdminClient
 
-from raftmq.common.schema import Value
+from raftmq.common.settings_schema import Value
 from raftmq.errors import InvalidArgument
-from raftmq.mirror.calls import TIMEOUT_MS, for_each
 from raftmq.mirror.kafka_reader import KafkaReader, translate
+from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
 from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic, Warn
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from raftmq.mirror.calls import for_each
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.rpc_helpers import for_each
 from raftmq.v1 import mirrors_pb2
 
 POLL_S = 0.2

@@ -9,13 +9,13 @@ from itertools import product
 from raftmq.client.client import Client
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_set
-from raftmq.core.records.entry import crc32c
-from raftmq.core.records.mirrored import record_offsets
+from raftmq.core.records.log_entry import crc32c
+from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, UnknownGroup, UnknownQueueGroup
-from raftmq.mirror.batches import BATCH_BYTES
-from raftmq.mirror.calls import TIMEOUT_MS, for_each
+from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import Connection
+from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
 from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2, types_pb2

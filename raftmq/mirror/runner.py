@@ -20,10 +20,10 @@ from raftmq.errors import (
     UnexpectedVersion,
     UnknownQueueGroup,
 )
-from raftmq.mirror.calls import for_each, is_transient
-from raftmq.mirror.consumer_groups import OffsetCopier
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.partition import PartitionCopier
+from raftmq.mirror.offset_sync import OffsetCopier
+from raftmq.mirror.partition_copier import PartitionCopier
+from raftmq.mirror.rpc_helpers import for_each, is_transient
 from raftmq.mirror.source import Bounds, MirrorError, Source, SourceChanged, SourceTopic, Warn
 from raftmq.settings import QueueSettings
 

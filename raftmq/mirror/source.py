@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from raftmq.common.schema import Value
+from raftmq.common.settings_schema import Value
 from raftmq.settings import QueueSettings
 
 Partition = tuple[str, int]

@@ -1,4 +1,4 @@
 """One broker node: storage, the transport between nodes, replicas, the controller and the gRPC services.
 
-``assembly`` wires these parts together. The simulator runs the same parts on simulated disks and networks.
+``wiring`` wires these parts together. The simulator runs the same parts on simulated disks and networks.
 """

@@ -15,13 +15,13 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import structlog
 
-from raftmq.common.auth.callers import Caller, by_certificate
-from raftmq.common.frozen import frozen
-from raftmq.common.tls.node import ListenerSecurity
+from raftmq.common.auth.principals import Caller, by_certificate
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.tls.node_credentials import ListenerSecurity
 from raftmq.node.broker.security.identity import address_of
 from raftmq.node.net.lazy_listener import LazyListener
 from raftmq.node.net.listener import ClientPort, MakeContext
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
+from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
 from raftmq.node.net.tls_sniffing import PlainTextClients, origin
 from raftmq.protocols.log_limiter import LogLimiter

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.node.broker import rpc
-from raftmq.node.broker.rpc import Rpc
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.rpc_methods import Rpc
 
 
 class Grant:
@@ -31,39 +31,41 @@ class Grant:
 
 
 AMQP_DURABLE_QUEUE = Grant(
-    rpc.PRODUCE,
-    rpc.RECEIVE,
-    rpc.ACK,
-    rpc.PARK,
-    rpc.RELEASE,
-    rpc.EXTEND,
-    rpc.PURGE,
-    rpc.DESCRIBE_GROUP,
-    rpc.DESCRIBE_TOPIC,
-    rpc.LIST_OFFSETS,
+    rpc_methods.PRODUCE,
+    rpc_methods.RECEIVE,
+    rpc_methods.ACK,
+    rpc_methods.PARK,
+    rpc_methods.RELEASE,
+    rpc_methods.EXTEND,
+    rpc_methods.PURGE,
+    rpc_methods.DESCRIBE_GROUP,
+    rpc_methods.DESCRIBE_TOPIC,
+    rpc_methods.LIST_OFFSETS,
 )
 """All publishers of a durable queue on a node share its batches, and all consumers share one worker, so a call has no
 single user. Each channel checks its user before it publishes, consumes, counts or purges, and checks its consumers
 again when the ACLs change."""
 
-AMQP_DECLARE_QUEUE = Grant(rpc.CREATE_TOPIC, rpc.ALTER_TOPIC, rpc.SET_GROUP, rpc.DESCRIBE_GROUP)
+AMQP_DECLARE_QUEUE = Grant(
+    rpc_methods.CREATE_TOPIC, rpc_methods.ALTER_TOPIC, rpc_methods.SET_GROUP, rpc_methods.DESCRIBE_GROUP
+)
 """Declaring a durable queue creates a topic and its queue group, which would also need permissions on the group. As in
 RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters. A user who may
 consume an existing topic gets its missing group, as with ``Receive``."""
 
-AMQP_IMPLICIT_EXCHANGES = Grant(rpc.DECLARE_EXCHANGE, rpc.DELETE_EXCHANGE)
+AMQP_IMPLICIT_EXCHANGES = Grant(rpc_methods.DECLARE_EXCHANGE, rpc_methods.DELETE_EXCHANGE)
 """The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
 an auto-delete exchange is deleted with its last binding. Clients expect both from the server."""
 
-SNS_DELIVERY = Grant(rpc.PRODUCE)
+SNS_DELIVERY = Grant(rpc_methods.PRODUCE)
 """A publisher needs `write` on the SNS topic only. The user who subscribed a queue needed `write` on that queue."""
 
-SQS_GROUP_START = Grant(rpc.DESCRIBE_GROUP)
+SQS_GROUP_START = Grant(rpc_methods.DESCRIBE_GROUP)
 """CreateQueue waits until each partition knows where a recreated queue starts. The response is discarded."""
 
-SQS_MOVE_STATUS = Grant(rpc.ALTER_TOPIC, rpc.DESCRIBE_GROUP, rpc.RELEASE)
+SQS_MOVE_STATUS = Grant(rpc_methods.ALTER_TOPIC, rpc_methods.DESCRIBE_GROUP, rpc_methods.RELEASE)
 """A move task moves messages as the user who started it. It must still be able to release its leases and record that
 it has ended after that user has lost the permissions."""
 
-SQS_MOVE_WITHOUT_ACLS = Grant(rpc.RECEIVE, rpc.PRODUCE, rpc.ACK)
+SQS_MOVE_WITHOUT_ACLS = Grant(rpc_methods.RECEIVE, rpc_methods.PRODUCE, rpc_methods.ACK)
 """In a cluster without ACLs a move task has no user, and every client that is admitted has all permissions."""

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 
 import structlog
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls import NodeFiles
-from raftmq.common.tls.node import PLAIN_TEXT, ListenerSecurity, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, ListenerSecurity, Security
 from raftmq.common.tls.server import ServerTls
 from raftmq.config import NodeConfig
 from raftmq.config.address import is_loopback
 from raftmq.config.listeners import ListenerEntry
-from raftmq.node.net.listener_profile import ListenerProfile
+from raftmq.node.net.listener_info import ListenerProfile
 
 _log = structlog.get_logger(__name__)
 

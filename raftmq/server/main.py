@@ -29,20 +29,19 @@ import uvloop
 
 from raftmq.common.auth.audit import AuditLog
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ReplicaId
-from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, NodeTls, Security
 from raftmq.common.tls.pem import CertificateError
 from raftmq.common.tls.server import ServerTls
 from raftmq.config import Address, ClusterConfig, ConfigError, NodeConfig
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.assembly import NodeCore, ProcessProbes
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.monitoring.rate_sampler import Usage
 from raftmq.node.broker.security.identity import Identification
 from raftmq.node.controller.cluster_bootstrap import Formation, empty_answer, join, known_formation
-from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
-from raftmq.node.interfaces import (
+from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_history, regain
+from raftmq.node.io_interfaces import (
     Channel,
     Frame,
     PeerInfo,
@@ -54,19 +53,20 @@ from raftmq.node.interfaces import (
 from raftmq.node.net.grpc_poller import keep_polling
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
-from raftmq.node.replica.driver import Driver, SystemClock
 from raftmq.node.replica.idle_cache_release import IdleMemory, trim_allocator, use_one_arena
+from raftmq.node.replica.io_driver import Driver, SystemClock
 from raftmq.node.replica.resource_limits import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.resource_exhaustion import is_shortage
-from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.transport.calls import accepts_connections, identify
-from raftmq.node.transport.encryption import CutOff, check_encryption
+from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.transport.peer_rpc_client import accepts_connections, identify
 from raftmq.node.transport.peer_stream import join_address
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.server import PeerServer
+from raftmq.node.transport.tls_compatibility_check import CutOff, check_encryption
 from raftmq.node.transport.transport import GrpcTransport
-from raftmq.protocols.assembly import FrontEnds
+from raftmq.node.wiring import NodeCore, ProcessProbes
+from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import Listener
 from raftmq.server.listeners import ClientListener, client_listeners
 from raftmq.server.observe.http_listener import HttpFrontEnd
@@ -352,7 +352,9 @@ class Node:
 
     def _open_audit_log(self, store: RocksStore) -> AuditLog:
         def may_write() -> bool:
-            return self._node_core is not None and self._node_core.controller.image.cluster_version >= features.USERS
+            return (
+                self._node_core is not None and self._node_core.controller.image.cluster_version >= feature_gates.USERS
+            )
 
         log = AuditLog(store.directory, self._config.node_id, may_write)
         self._closers.push_async_callback(asyncio.to_thread, log.close)

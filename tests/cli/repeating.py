@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftmq.cli.commands.bench.workers import Signals
+from raftmq.cli.commands.bench.load_processes import Signals
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,13 @@ from xml.etree import ElementTree
 
 import pytest
 
+from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench import failover, idle_partitions, restart, soak
-from raftmq.cli.commands.bench.cluster import bench_cluster
 from raftmq.cli.commands.bench.failover import Victim
 from raftmq.cli.commands.bench.load_generators import Setting
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.single_requests import CallsBenchmark
-from raftmq.cli.runtime import DEFAULT_CONFIG, Target
+from raftmq.cli.commands.bench.target_cluster import bench_cluster
 from raftmq.client import Acks
 from tests.cli.conftest import Command
 from tests.support.cli.bench_loads import FLOORS

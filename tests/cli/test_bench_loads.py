@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
+from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench import consume, end_to_end, failover, idle_partitions, latency, produce, restart, soak
-from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, configuration, counted
 from raftmq.cli.commands.bench.failover import Kill, Victim
 from raftmq.cli.commands.bench.latency import SequentialLoad
 from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
+from raftmq.cli.commands.bench.load_processes import Signals, Worker, run_all, working
 from raftmq.cli.commands.bench.resource_usage import Usage
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster, configuration, counted
 from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainProgram
-from raftmq.cli.commands.bench.workers import Signals, Worker, run_all, working
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
 from raftmq.testing.history.statistics import Sample
 from tests.cli.repeating import Repeat
@@ -103,7 +103,7 @@ async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: FakeCluster
 
 def test_partitions_and_records_are_dealt_out_to_producers(cluster: FakeCluster) -> None:
     cluster.create("orders", partitions=3)
-    topic = convert.topic(cluster.topic_info("orders"))
+    topic = protobuf_conversion.topic(cluster.topic_info("orders"))
     loads = setting(producers=2, records=7).loads("here", topic)
     assert [(load.partitions, load.records) for load in loads] == [([0, 2], 4), ([1], 3)]
     crowd = setting(producers=5, records=None, seconds=1).loads("here", topic)

@@ -13,9 +13,9 @@ import pytest
 
 import raftmq
 from raftmq import __version__
+from raftmq.cli.command_runner import RetryNotifier
 from raftmq.cli.main import main
 from raftmq.cli.offset_options import explain_out_of_range
-from raftmq.cli.runtime import RetryNotifier
 from raftmq.errors import InvalidArgument, NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, QueueFull, RaftmqError
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster, Fault

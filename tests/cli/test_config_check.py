@@ -9,8 +9,8 @@ from textwrap import dedent
 import pytest
 
 from raftmq.config import parse
-from raftmq.config.checking import Severity, check
 from raftmq.config.template import Layout, render
+from raftmq.config.validation import Severity, check
 from tests.cli.conftest import ROOT, Command
 
 THREE = """\

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftmq.cli.commands.demo import checks
-from raftmq.cli.commands.demo.checks import ReadRecord, SentRecord
+from raftmq.cli.commands.demo import delivery_verification
+from raftmq.cli.commands.demo.delivery_verification import ReadRecord, SentRecord
 from raftmq.testing.history.history import Replica
 
 SENT = [
@@ -34,7 +34,7 @@ def failed(
     rows: int = 4,
 ) -> dict[str, str]:
     """Checks that do not hold, with their evidence."""
-    found = checks.judge(rows, sent, read, replicas, [1, 2, 3])
+    found = delivery_verification.judge(rows, sent, read, replicas, [1, 2, 3])
     return {check.name: check.evidence for check in found if not check.passed}
 
 
@@ -95,5 +95,5 @@ def test_a_replica_that_does_not_answer_is_found() -> None:
 
 
 def test_values_with_one_different_byte_have_different_digests() -> None:
-    assert checks.digest(b"a") != checks.digest(b"b")
-    assert checks.digest(None) == checks.digest(b"")
+    assert delivery_verification.digest(b"a") != delivery_verification.digest(b"b")
+    assert delivery_verification.digest(None) == delivery_verification.digest(b"")

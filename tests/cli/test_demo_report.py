@@ -12,7 +12,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from raftmq.cli.commands.demo import command
-from raftmq.cli.commands.demo.checks import Check
+from raftmq.cli.commands.demo.delivery_verification import Check
 from raftmq.cli.commands.demo.failover import Report
 from raftmq.cli.main import build
 from raftmq.testing.history.statistics import Percentiles

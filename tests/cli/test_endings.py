@@ -16,10 +16,10 @@ import pytest
 
 import raftmq
 from raftmq.cli import main
+from raftmq.cli.command_runner import Target
 from raftmq.cli.commands import consume, produce
 from raftmq.cli.input.options import Extras
-from raftmq.cli.input.rows import Input
-from raftmq.cli.runtime import Target
+from raftmq.cli.input.record_parser import Input
 from raftmq.client import Acks
 from raftmq.errors import NoLeader, NotEnoughReplicas, Unavailable
 from tests.cli.conftest import ENVIRONMENT, Command

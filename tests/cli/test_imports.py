@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.cli.run_node import parse_simple_arguments
-from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import ClusterConfig
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from tests.integration.clusters import free_ports
 from tests.server.observe.asking import ask, get
 
@@ -56,12 +56,12 @@ async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
         return [line.split("'")[1] for line in lines if line.startswith("import '")]
 
     monkeypatch.setenv("PYTHONVERBOSE", "1")
-    monkeypatch.setattr("raftmq.cli.supervisor.WHY_AFTER_SECONDS", float("inf"))
+    monkeypatch.setattr("raftmq.cli.local_cluster.WHY_AFTER_SECONDS", float("inf"))
     client, peer, http, sqs = free_ports(4)
-    entry = launcher.entry(1, tmp_path, (client, peer, http), sqs_port=sqs)
+    entry = cluster_launcher.entry(1, tmp_path, (client, peer, http), sqs_port=sqs)
     cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(entry,)))
     (node,) = cluster.nodes
-    async with launcher.started(cluster):
+    async with cluster_launcher.started(cluster):
         assert "raftmq.server.main" in loaded()
         assert among(loaded(), OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_NODES) == set()
         answers = await asyncio.gather(*(ask(http, get(path)) for path in ("/healthz", "/metrics", "/")))

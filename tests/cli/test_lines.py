@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.exit_codes import CommandError
+from raftmq.cli.input.line_reader import CHUNK_BYTES, chunks, read_lines
 from raftmq.cli.input.line_splitter import ReadOptions
-from raftmq.cli.input.lines import CHUNK_BYTES, chunks, read_lines
 
 
 async def lines(file: Path, reading: ReadOptions | None = None) -> list[bytes]:

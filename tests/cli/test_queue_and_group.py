@@ -13,7 +13,7 @@ from unittest.mock import ANY
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from tests.cli.conftest import Command, Ended, against

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from raftmq.cli.input import csv_reader as module
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.rows import Input, InputFormat
+from raftmq.cli.input.record_parser import Input, InputFormat
 
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:

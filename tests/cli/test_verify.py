@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftmq.common.ids import NodeId
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.restoring import plan_restore, restore_node
+from raftmq.node.backup.restore_writer import plan_restore, restore_node
 from tests.cli.conftest import Command
 from tests.node.backup.cluster import RESTORE_ID, Lacking, back_up, config, created, running
 from tests.node.storage.whole_disk import make_disk

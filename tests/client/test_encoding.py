@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq import NewRecord
 from raftmq.client._net.router import ClusterClock
-from raftmq.client._produce.records import encode, encode_batch, to_record
+from raftmq.client._produce.record_encoding import encode, encode_batch, to_record
 from raftmq.core.records.batch import plain_records
 from raftmq.errors import InvalidArgument
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client._queue import settling
+from raftmq.client._queue import acknowledgements
 from raftmq.client.queue import QueueMessage
 from raftmq.common import grpc_status
 from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
@@ -195,7 +195,7 @@ class Distant(Answering):
 
 
 async def test_a_large_prefetch_limit_is_leased_in_halves_while_handlers_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settling, "POLL_WAIT_S", 3_600)
+    monkeypatch.setattr(acknowledgements, "POLL_WAIT_S", 3_600)
     partition, overlapped, stop = Distant(3_000), [], asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:

@@ -9,7 +9,7 @@ from threading import Thread
 import pytest
 
 from raftmq.client._net.login import PasswordLogin, SecretFile, session_of
-from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument
 from tests.common.tls.files import write_client

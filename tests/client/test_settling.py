@@ -13,8 +13,8 @@ import pytest
 
 from raftmq.client import queue
 from raftmq.client._net.router import Router
+from raftmq.client._queue.acknowledgements import ERROR_BYTES_MAX, SettleKind, Settler
 from raftmq.client._queue.leases import Delivery, Lease
-from raftmq.client._queue.settling import ERROR_BYTES_MAX, SettleKind, Settler
 from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
 from raftmq.client.queue_admin import Queues, QueueSettings
 from raftmq.client.queue_message import ack_and_publish

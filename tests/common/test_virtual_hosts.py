@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from raftmq.common.auth.rules import NAME_MAX, is_own
+from raftmq.common.auth.acl_rules import NAME_MAX, is_own
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name, prefix_of, sibling_name
 
 

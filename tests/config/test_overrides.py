@@ -9,10 +9,10 @@ import pytest
 
 from raftmq.cli.run_node import local_node_id
 from raftmq.config import ClusterConfig, ConfigError, load, parse
-from raftmq.config.checking import check
-from raftmq.config.locations import DEFAULT_CONFIG
+from raftmq.config.default_paths import DEFAULT_CONFIG
+from raftmq.config.loader import load_development
 from raftmq.config.overrides import _keys, variables_without_prefix
-from raftmq.config.reading import load_development
+from raftmq.config.validation import check
 
 FILE = """
 cluster: shop

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.common.tls import node_name
-from raftmq.common.tls.node import NodeTls
+from raftmq.common.tls.node_credentials import NodeTls
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
 from raftmq.config.certificates import closed
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from tests.support.kafka.connection import connect
 
 PROPERTIES = """

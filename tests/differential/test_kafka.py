@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
-from raftmq.testing.history import launcher
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.testing.history import cluster_launcher
 from tests.differential.kafka_driver import Driver
 from tests.differential.kafka_sequences import Step, sequence
 from tests.differential.kafka_server import running_kafka
@@ -51,7 +51,7 @@ async def kafka(tmp_path: Path) -> AsyncIterator[str]:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:
-    cluster = LocalCluster(launcher.configuration("differential", tmp_path, count=1))
+    cluster = LocalCluster(cluster_launcher.configuration("differential", tmp_path, count=1))
     try:
         await cluster.start_all()
         await cluster.wait_ready()

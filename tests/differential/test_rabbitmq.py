@@ -22,11 +22,11 @@ import pytest
 import pytest_asyncio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.errors import NotFound
 from raftmq.protocols.amqp.declarations import GROUP, own_name
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from tests.differential.rabbitmq_sequences import Generator
 from tests.differential.rabbitmq_session import Address, Call, Operation, Session, View
 from tests.integration.clusters import end, free_ports
@@ -53,7 +53,7 @@ pytestmark = [
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     *ports, amqp = free_ports(4)
-    entry = launcher.entry(1, tmp_path_factory.mktemp("differential"), tuple(ports), amqp_port=amqp)
+    entry = cluster_launcher.entry(1, tmp_path_factory.mktemp("differential"), tuple(ports), amqp_port=amqp)
     running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,)))
     try:
         await running.start_all()
@@ -140,7 +140,7 @@ class Comparison:
 @pytest.mark.parametrize("first", range(0, len(SEEDS), SEEDS_PER_TEST))
 async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> None:
     host, _, port = RABBITMQ.rpartition(":")
-    addresses = (host, int(port)), (launcher.HOST, node.config.nodes[0].amqp_port)
+    addresses = (host, int(port)), (cluster_launcher.HOST, node.config.nodes[0].amqp_port)
     slots = asyncio.Semaphore(CONCURRENCY)
 
     async def difference(seed: int) -> str | None:

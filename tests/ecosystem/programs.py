@@ -13,7 +13,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from tests.ecosystem import installed
 

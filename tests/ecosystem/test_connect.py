@@ -12,7 +12,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.ecosystem.programs import Programs, bootstrap, kill_leader, read
 from tests.integration.clusters import free_ports
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.ecosystem import installed
 from tests.ecosystem.counting import count_through_deaths
 from tests.ecosystem.programs import Program, Programs, bootstrap

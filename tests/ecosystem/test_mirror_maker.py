@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Message
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.ecosystem.programs import Program, Programs, bootstrap, create, has_offsets, kill_leader, read, write
 from tests.integration.clusters import configuration, end
 

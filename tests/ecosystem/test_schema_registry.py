@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.ecosystem import installed
 from tests.ecosystem.programs import WAIT_S, Program, Programs, bootstrap, create, kill_leader
 from tests.integration.clusters import free_ports

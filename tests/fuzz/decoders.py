@@ -23,19 +23,19 @@ from raftmq.common.ids import (
 from raftmq.config import ConfigError, parse
 from raftmq.core.metadata import events
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import Window
+from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.commands import Hold, QueueCommand, Routed, SettleKind
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
-from raftmq.core.records.entry import CorruptEntry, decode
-from raftmq.core.records.membership import decode_membership, encode_membership
+from raftmq.core.records.log_entry import CorruptEntry, decode
+from raftmq.core.records.raft_membership_codec import decode_membership, encode_membership
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import Formation
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Anchor,
     LostTail,
     SnapshotEnd,

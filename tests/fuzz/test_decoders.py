@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftmq.core.records.entry import crc32c
+from raftmq.core.records.log_entry import crc32c
 from tests.fuzz.decoders import CORPUS, DECODERS, Decoder, corpus
 
 EXTREMES = [0, 1, 0x7F, 0x80, 0xFF, 2**31 - 1, 2**31, 2**32 - 1, 2**63 - 1, 2**63, 2**64 - 1]

@@ -14,14 +14,14 @@ import pytest
 import pytest_asyncio
 from pamqp.commands import Connection, Queue
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
 from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.envelopes import write_properties
-from raftmq.protocols.amqp.fields import table
-from raftmq.testing.history import launcher
+from raftmq.protocols.amqp.field_tables import table
+from raftmq.protocols.amqp.message_envelope import write_properties
+from raftmq.testing.history import cluster_launcher
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import connected, dialled, rejection
 
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     *ports, amqp = free_ports(4)
-    entry = launcher.entry(1, tmp_path_factory.mktemp("amqp"), tuple(ports), amqp_port=amqp)
+    entry = cluster_launcher.entry(1, tmp_path_factory.mktemp("amqp"), tuple(ports), amqp_port=amqp)
     running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,), limits=Limits(temporary_queue_bytes=2**20)))
     try:
         await running.start_all()
@@ -120,8 +120,8 @@ async def test_a_client_beyond_the_connection_limit_is_told_so(tmp_path: Path) -
     python.write_text(f'#!/bin/sh\nulimit -n 320\nexec "{sys.executable}" "$@"\n')
     python.chmod(0o755)
     *ports, amqp = free_ports(4)
-    config = ClusterConfig(cluster="one", nodes=(launcher.entry(1, tmp_path, tuple(ports), amqp_port=amqp),))
-    async with launcher.started(LocalCluster(config, python=str(python))) as small, AsyncExitStack() as clients:
+    config = ClusterConfig(cluster="one", nodes=(cluster_launcher.entry(1, tmp_path, tuple(ports), amqp_port=amqp),))
+    async with cluster_launcher.started(LocalCluster(config, python=str(python))) as small, AsyncExitStack() as clients:
         admitted = []
 
         async def connect_all() -> None:

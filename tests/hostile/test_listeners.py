@@ -15,7 +15,7 @@ from grpc import aio
 from raftmq.common import grpc_status
 from raftmq.errors import DeadlineExceeded, InvalidArgument, MessageTooLarge, Outcome, Overloaded, Unimplemented
 from raftmq.node.net.interceptor import CallCounts, CallInterceptor, CallLimits
-from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.hostile.node import METHODS, TIMEOUT_S, TOPIC, Node
 from tests.statuses import error_of

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import aiohttp
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.protocols.sqs.sns.operations import OPERATIONS
 from tests.protocols.sqs.amazon import Amazon, queue_arn
 from tests.support.hostile.sqs import node  # noqa: F401  a fixture

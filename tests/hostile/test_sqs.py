@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.protocols.sqs.operations import OPERATIONS
 from tests.protocols.amqp.client import until
 from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, speaking

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster, SupervisorError
+from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from raftmq.v1 import groups_pb2
 from tests.integration.links import Links
 
@@ -24,18 +24,18 @@ EMPTIED_SECONDS = 10
 def _own_ports() -> range:
     """Test processes that run side by side choose from ranges of their own."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    begin = launcher.PORTS.start + worker % 8 * 1_500
+    begin = cluster_launcher.PORTS.start + worker % 8 * 1_500
     return range(begin, begin + 1_500)
 
 
 def free_ports(count: int) -> list[int]:
-    return launcher.free_ports(count, _own_ports())
+    return cluster_launcher.free_ports(count, _own_ports())
 
 
 def configuration(directory: Path, links: Links | None = None) -> ClusterConfig:
     """Three nodes; with `links`, each dials the others through them."""
     overrides = None if links is None else links.overrides
-    return launcher.configuration("integration", directory, within=_own_ports(), peer_overrides=overrides)
+    return cluster_launcher.configuration("integration", directory, within=_own_ports(), peer_overrides=overrides)
 
 
 async def end(running: LocalCluster) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.clusters import Spare, configuration, end
 from tests.integration.links import Links
 

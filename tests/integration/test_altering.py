@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotEnoughReplicas, UnexpectedVersion
 from tests.integration.workload import until

@@ -10,7 +10,7 @@ import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.common.ids import NodeId
 from tests.protocols.amqp.client import Closed, connected, dialled, rejection, until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import built, copied, fetched, tool
 from tests.support.integration.amqp_clients import addresses, kill_first, told
 

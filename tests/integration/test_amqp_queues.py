@@ -13,7 +13,7 @@ import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.protocols.amqp.client import Client, connected, rejection, until
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import built, copied, fetched, tool
 from tests.support.integration.amqp_suites import CHECKOUTS, checkout, passed
 from tests.support.integration.kafka_suites import run

@@ -10,7 +10,7 @@ import pytest
 
 import raftmq
 from raftmq import config
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from tests.integration.clusters import configuration, end
 from tests.support.integration.backups import command

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import copied
 from tests.support.integration.amqp_clients import addresses, kill_first, told
 

@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Producer
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster, SupervisorError
+from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.common.ids import NodeId
 from raftmq.config import dump, load
 from tests.cli.conftest import Command, raftmq_command

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.node.storage.verify import verify
 from tests.integration.workload import until

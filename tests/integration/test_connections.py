@@ -14,7 +14,7 @@ from grpc import aio
 from pamqp.commands import Queue
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.connections import ConnectionDescription
 from raftmq.errors import NotFound
 from raftmq.v1 import queue_pb2, queue_pb2_grpc

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.common.ids import NodeId
 from raftmq.errors import GroupNotEmpty, UnknownGroup

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.node.storage.keys import Family, pair_key
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
 from tests.integration.workload import Workload, until
 

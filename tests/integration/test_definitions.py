@@ -14,9 +14,9 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from tests.integration.clusters import free_ports
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
@@ -58,7 +58,7 @@ async def test_a_file_is_applied_once_and_changes_nothing(tmp_path: Path, monkey
     *_, kafka_port, amqp_port = ports = free_ports(5)
     (file := tmp_path / "cluster.yml").write_text(CONFIG.format(*ports))
     (definitions := tmp_path / "definitions.yml").write_text(EXAMPLE)
-    async with launcher.started(LocalCluster(load(file), config_file=file)) as cluster:
+    async with cluster_launcher.started(LocalCluster(load(file), config_file=file)) as cluster:
         async with asyncio.timeout(60):
             while "definitions applied" not in cluster.log_file(cluster.nodes[0]).read_text():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import DESCRIPTORS, ROOT, Command, built, copied, fetched, java, tool
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]

@@ -8,7 +8,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.publishing import ROUTING_KEY
 from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId

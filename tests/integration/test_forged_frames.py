@@ -15,12 +15,12 @@ import pytest
 import tenacity
 from grpc import aio
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client.types import ReplicaDescription
 from raftmq.common.ids import NodeId
 from raftmq.core.raft.node import TERM_JUMP_MAX
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1 import peer_pb2
 from tests.integration.workload import TOPIC, Workload, until
 from tests.node.transport.nodes import entry, hello, open_stream

@@ -17,11 +17,11 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
-from raftmq.cli.commands.rabbitmq.importing import carry_out
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.commands.rabbitmq.topology_import import carry_out
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
-from raftmq.server.definitions.rabbitmq.exports import Definitions
-from raftmq.server.definitions.rabbitmq.plan import plan_of
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions
+from raftmq.server.definitions.rabbitmq.import_plan import plan_of
 from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
 from tests.protocols.amqp.client import Client, connected, until

@@ -12,7 +12,7 @@ import pytest
 from grpc import StatusCode, aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client._consume.membership import Partition

@@ -23,7 +23,7 @@ from confluent_kafka.admin import (
 )
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.workload import until
 from tests.support.integration.kafka import WAIT_S, bootstrap, produce, settings
 

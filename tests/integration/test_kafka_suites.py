@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import copied, fetched, tool
 from tests.support.integration.kafka_suites import run
 

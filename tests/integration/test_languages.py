@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
 from tests.integration.toolchains import DESCRIPTORS, ROOT, copied, fetched, java, tool

@@ -31,19 +31,19 @@ from grpc import aio
 from pamqp.commands import Basic
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import AccessKey
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.amqp import methods as amqp
-from raftmq.protocols.kafka.api import ApiKey
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns

@@ -36,8 +36,8 @@ from pamqp.commands import Queue
 from yarl import URL
 
 import raftmq
+from raftmq.cli.command_runner import TLS_VARIABLE
 from raftmq.cli.commands.bench.connection import dialled
-from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessRule
 from raftmq.common.tls.pem import blocks

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import DeadlineExceeded, StorageFull
-from raftmq.testing.chaos import disks
+from raftmq.testing.chaos import disk_mounts
 from tests.integration.clusters import configuration
 from tests.integration.workload import TOPIC, Workload, until
 
@@ -27,10 +27,10 @@ NODE = NodeId(1)
 def disk(tmp_path: Path) -> Iterator[Path]:
     """A small file system of its own."""
     place = tmp_path / "disk"
-    if reason := disks.mount_small(place):
+    if reason := disk_mounts.mount_small(place):
         pytest.skip(reason)
     yield place
-    disks.unmount(place)
+    disk_mounts.unmount(place)
 
 
 @pytest.fixture

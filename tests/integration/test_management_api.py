@@ -15,11 +15,11 @@ import pytest
 import pytest_asyncio
 from yarl import URL
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import load
-from raftmq.server.definitions.rabbitmq.exports import validated
-from raftmq.server.definitions.rabbitmq.plan import plan_of
+from raftmq.server.definitions.rabbitmq.export_schema import validated
+from raftmq.server.definitions.rabbitmq.import_plan import plan_of
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import dialled, until
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user

@@ -7,8 +7,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
-from raftmq.testing.history.launcher import HOST, configuration, started
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.testing.history.cluster_launcher import HOST, configuration, started
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.protocols.amqp.client import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig, load
 from tests.integration.clusters import configuration
 from tests.integration.toolchains import ROOT, tool

@@ -6,7 +6,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.v1 import admin_pb2, admin_pb2_grpc, exchanges_pb2, exchanges_pb2_grpc, queue_pb2
 from tests.integration.workload import until

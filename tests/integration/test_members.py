@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump

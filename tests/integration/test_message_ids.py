@@ -9,7 +9,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2

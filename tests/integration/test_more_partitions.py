@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Consumer as KafkaConsumer
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.workload import until
 from tests.support.integration.kafka import settings
 

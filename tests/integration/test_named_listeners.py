@@ -17,14 +17,14 @@ from cryptography import x509
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.config import ClusterConfig, dump, load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.listeners import ListenerEntry
 from raftmq.errors import Unauthenticated
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 from tests.integration.clusters import free_ports
 
@@ -54,7 +54,7 @@ def _write_certificates(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, content in (("public.pem", public.certificate), ("public.key", public.key), ("roots.pem", public.roots)):
         file.with_name(name).write_bytes(content)
     organization = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "shop")])
-    monkeypatch.setattr("raftmq.common.tls.authority._common_name", lambda _: organization)
+    monkeypatch.setattr("raftmq.common.tls.certificate_authority._common_name", lambda _: organization)
     unnamed = directory.authority().issue("", ("billing",), Use.CLIENT)
     file.with_name("billing.pem").write_bytes(unnamed.key + unnamed.certificate + unnamed.roots)
 
@@ -134,7 +134,7 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
     _write_certificates(file, monkeypatch)
     config = load(file)
     ports = {key.removeprefix("listeners."): port for key, port in config.nodes[0].ports.items()}
-    async with launcher.started(LocalCluster(config, config_file=file)) as cluster:
+    async with cluster_launcher.started(LocalCluster(config, config_file=file)) as cluster:
         async with raftmq.connect(cluster.bootstrap, tls=config.client_tls) as admin:
             await admin.users.add("ann", PASSWORD)
         await _check_advertised_addresses(ports, tmp_path)
@@ -146,7 +146,7 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
 async def test_nodes_learn_the_listeners_that_their_own_file_lacks(tmp_path: Path) -> None:
     """Each node's file has a listener for that node alone, as when the others were added later."""
     ports = free_ports(10)
-    entries = [launcher.entry(node, tmp_path, tuple(ports[5 * node - 5 :][:3])) for node in (1, 2)]
+    entries = [cluster_launcher.entry(node, tmp_path, tuple(ports[5 * node - 5 :][:3])) for node in (1, 2)]
     listeners = [ListenerEntry(client_port=ports[5 * node - 2], kafka_port=ports[5 * node - 1]) for node in (1, 2)]
     async with AsyncExitStack() as stack:
         for entry, listener in zip(entries, listeners, strict=True):

@@ -21,11 +21,11 @@ from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import OverflowDropped, QueueFull, QuotaExceeded, RaftmqError
 from raftmq.server.observe.metrics import CATALOGUE
 from raftmq.settings import OverflowPolicy

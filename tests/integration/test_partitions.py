@@ -6,7 +6,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError

@@ -18,14 +18,14 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.access_rules import OPERATIONS, RESOURCES, AccessRule
 from raftmq.common.auth.audit import FILE
-from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import dump, load
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, UnknownTopic
-from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.node.broker.security.authorizer import NEEDS, Need
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
 from tests.common.tls.files import write_client

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.errors import MessageTooLarge, Outcome, OverflowDropped, QueueFull, QuotaExceeded
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.integration.workload import until

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli import port_owners, status
+from raftmq.cli import process_lookup, status_formatting
 from raftmq.cli.commands.cluster import take_snapshot
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.certificates import closed
@@ -46,7 +46,7 @@ async def test_the_supervisor_restarts_a_process_and_leaves_no_orphans(tmp_path:
         os.kill(supervisor, signal.SIGKILL)
 
         async def have_ended() -> bool:
-            return all(map(port_owners.has_ended, (supervisor, *children)))
+            return all(map(process_lookup.has_ended, (supervisor, *children)))
 
         await until(have_ended)
         cluster.config_file.write_text(dump(with_processes(cluster.config, 1)))
@@ -71,8 +71,8 @@ async def test_processes_are_raised_under_load_and_a_killed_host_loses_nothing(t
             await cluster.wait_ready([host], timeout=120)
             await load.more(50)
 
-        async def health() -> status.Health:
-            return status.health(await take_snapshot(load.client))
+        async def health() -> status_formatting.Health:
+            return status_formatting.health(await take_snapshot(load.client))
 
         async def is_healthy() -> bool:
             return "3 nodes with 6 processes" in str(await health())

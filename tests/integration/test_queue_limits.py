@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.v1 import queue_pb2, queue_pb2_grpc
 from tests.integration.workload import until

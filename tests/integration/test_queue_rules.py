@@ -11,7 +11,7 @@ from itertools import pairwise
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueSettings

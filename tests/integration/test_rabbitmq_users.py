@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import dialled, rejection

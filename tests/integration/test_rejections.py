@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client._net.connection import NodeChannel
 from raftmq.common.ids import NodeId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import OffsetOutOfRange
 from tests.integration.workload import TOPIC, Workload, until

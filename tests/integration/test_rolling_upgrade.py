@@ -11,10 +11,10 @@ import pytest
 import yaml
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.testing.chaos.verdict import Level
-from raftmq.testing.history.launcher import started
+from raftmq.testing.history.cluster_launcher import started
 from tests.integration.clusters import configuration, show_logs
 from tests.testing.chaos import short_runs
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import dump, load
 from raftmq.errors import TlsFailed
 from tests.common.tls.files import write_client

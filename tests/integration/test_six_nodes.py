@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry
 from tests.integration.clusters import free_ports

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config.models import Limits
 from raftmq.errors import RaftmqError

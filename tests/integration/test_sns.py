@@ -15,7 +15,7 @@ from botocore.exceptions import ClientError
 from pamqp.commands import Exchange
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import PreconditionFailed
 from tests.protocols.amqp import client as amqp

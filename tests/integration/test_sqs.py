@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import AccessRule
-from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.protocols.sqs.stored_attributes import label_of

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.toolchains import CLIENTS, copied, fetched, tool
 from tests.support.integration.amqp_clients import kill_first, told
 from tests.support.integration.amqp_suites import checkout, passed

@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import decode_records, make_batch

@@ -16,7 +16,7 @@ import pytest
 from pamqp.commands import Basic
 
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.node.broker.monitoring import diagnostics, group_diagnostics, hanging_transactions
 from tests.cli.conftest import Command, against, raftmq_command
 from tests.protocols.amqp.client import connected, until

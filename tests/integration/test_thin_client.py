@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import decode_records, make_batch, partition_for_key
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2

@@ -15,7 +15,7 @@ pytest.importorskip("opentelemetry.sdk", reason="it is in the extra test")
 from opentelemetry import trace
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.queue import QueueMessage
 from tests.support.client.tracing import Spans, name, parent, spans
 

@@ -9,7 +9,7 @@ import pytest
 
 import raftmq
 from raftmq import config
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX

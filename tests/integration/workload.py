@@ -9,12 +9,12 @@ from types import TracebackType
 from typing import Self
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.history.history import FinalLog, History
+from raftmq.testing.history.properties.log_integrity import no_duplicate, no_lost_write
 from raftmq.testing.history.properties.order import producer_order
-from raftmq.testing.history.properties.records import no_duplicate, no_lost_write
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 TOPIC = "orders"

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
 from raftmq.config import load
-from raftmq.mirror.consumer_groups import OffsetCopier
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.offset_sync import OffsetCopier
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import Commit, SourceGroup, SourceTopic
-from raftmq.testing.history.launcher import HOST, configuration, started
+from raftmq.testing.history.cluster_launcher import HOST, configuration, started
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import groups_pb2
 from tests.integration.clusters import free_ports

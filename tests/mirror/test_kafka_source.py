@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.kafka_source import connect_kafka
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.testing.history.launcher import HOST, configuration, started
+from raftmq.testing.history.cluster_launcher import HOST, configuration, started
 
 pytestmark = pytest.mark.integration
 

@@ -14,13 +14,13 @@ from raftmq.client.client import Client
 from raftmq.common.health.types import TopicDescription
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records.batch import GAP_MAX
-from raftmq.core.records.mirrored import check_mirrored
+from raftmq.core.records.mirrored_batch import check_mirrored
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
-from raftmq.mirror.batches import BATCH_RECORDS, Append, pack
-from raftmq.mirror.consumer_groups import OffsetCopier
+from raftmq.mirror.batch_builder import BATCH_RECORDS, Append, pack
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.partition import PartitionCopier
+from raftmq.mirror.offset_sync import OffsetCopier
+from raftmq.mirror.partition_copier import PartitionCopier
 from raftmq.mirror.promotion import describe_topics, wait_until_complete
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions

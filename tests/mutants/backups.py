@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.node.backup import restoring
+from raftmq.node.backup import restore_writer
 from raftmq.node.backup.consistent_cut import ConsistentCut
 from raftmq.node.backup.transaction_outcomes import Outcomes
 from tests.mutants.table import Patch, mutant
@@ -14,7 +14,7 @@ TRANSACTIONS = "tests/node/backup/test_transactions.py"
 @mutant(AREA, TRANSACTIONS, "test_a_decision_counts_before_any_participant_has_its_marker")
 def restore_aborts_decided_transactions(patch: Patch) -> None:
     """A restore aborts every open transaction, even if its coordinator has committed it."""
-    patch.setattr(restoring, "resolve", lambda backup: Outcomes())
+    patch.setattr(restore_writer, "resolve", lambda backup: Outcomes())
 
 
 @mutant(AREA, TRANSACTIONS, "test_transactions_that_run_during_a_backup_are_whole_or_absent")

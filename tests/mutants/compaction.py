@@ -10,9 +10,9 @@ from raftmq.node.replica import clock_checkpoints
 from raftmq.node.replica.compaction import policy
 from raftmq.node.replica.compaction.cleaner import CompactionState
 from raftmq.node.replica.compaction.segment import CompactionStep
-from raftmq.node.replica.hidden_offsets import HiddenOffsets
 from raftmq.node.replica.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
+from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"

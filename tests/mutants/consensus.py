@@ -6,15 +6,15 @@ from typing import Any
 
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.core.raft import membership
-from raftmq.core.raft.core import Core
 from raftmq.core.raft.follower import Follower
 from raftmq.core.raft.leader import Leader, ReadRounds
 from raftmq.core.raft.log_terms import Durability
 from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.messages import AppendEntries, AppendReply, TimeoutNow
 from raftmq.core.raft.node import RaftNode
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import EntryKind
-from raftmq.node.replica.liveness.leadership import Barriers
+from raftmq.node.replica.liveness.leader_tracking import Barriers
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consensus"

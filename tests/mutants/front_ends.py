@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftmq.core.metadata import shared_queues
+from raftmq.core.metadata import cross_protocol_queues
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.consuming import ChannelSubscriber
+from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic
-from raftmq.protocols.amqp.queue import Settlement
-from raftmq.protocols.kafka import records as kafka_records
-from raftmq.protocols.sqs import receiving, sending
+from raftmq.protocols.amqp.queue_interface import Settlement
+from raftmq.protocols.kafka import produce_handlers as kafka_records
+from raftmq.protocols.sqs import receive_and_delete, send_message
 from tests.mutants.table import Patch, instead, mutant
 
 front_end_mutant = mutant(
@@ -72,7 +72,7 @@ def amqp_reject_drops(patch: Patch) -> None:
 def sqs_send_without_waiting(patch: Patch) -> None:
     """SendMessage succeeds although its append has failed or timed out."""
 
-    @instead(patch, sending, "append")
+    @instead(patch, send_message, "append")
     async def _(append, session, queue, messages):
         with suppress(RaftmqError, TimeoutError):
             await asyncio.wait_for(append(session, queue, messages), 0.5)
@@ -81,10 +81,10 @@ def sqs_send_without_waiting(patch: Patch) -> None:
 @front_end_mutant
 def sqs_nack_deletes(patch: Patch) -> None:
     """ChangeMessageVisibility deletes the message."""
-    patch.setattr(receiving, "_change", receiving._delete)
+    patch.setattr(receive_and_delete, "_change", receive_and_delete._delete)
 
 
 @front_end_mutant
 def delete_takes_the_shared_topic(patch: Patch) -> None:
     """One protocol's deletion of a queue removes the messages that other protocols have yet to consume."""
-    patch.setattr(shared_queues, "keeps_topic", lambda image, topic, protocol: False)
+    patch.setattr(cross_protocol_queues, "keeps_topic", lambda image, topic, protocol: False)

@@ -9,7 +9,7 @@ from raftmq.client._consume.commits import CommitMetadata, Commits, Owned
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker
-from raftmq.core.consumer_groups import stored_state
+from raftmq.core.consumer_groups import state_codec
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Ownership
 from raftmq.errors import RaftmqError
@@ -19,7 +19,7 @@ from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consumer groups"
 GROUPS_MACHINE = "tests/core/consumer_groups/test_groups_machine.py"
-POSITIONS = "tests/node/coordinator/test_offset_polling.py"
+POSITIONS = "tests/node/coordinator/test_committed_offset_poller.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 
@@ -52,7 +52,7 @@ def partition_not_waited_for(patch: Patch) -> None:
 def revocation_not_written(patch: Patch) -> None:
     """A pending revocation of a partition is lost when the coordinator restarts."""
 
-    @instead(patch, stored_state, "decode_group")
+    @instead(patch, state_codec, "decode_group")
     def decoding(decode: Any, key: bytes, value: bytes) -> ConsumerGroup:
         group = decode(key, value)
         group.owners = {key: Ownership(owner.member_id, owner.since) for key, owner in group.owners.items()}

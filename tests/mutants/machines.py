@@ -9,10 +9,17 @@ from typing import Any
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata import events
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition import commands, producers
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable, NamedBatch
-from raftmq.core.partition.producers import APPEND, Duplicate, LogPosition, ProducerOverlay, ProducerTable, SentBatch
+from raftmq.core.partition import commands, producer_state
+from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable, NamedBatch
+from raftmq.core.partition.producer_state import (
+    APPEND,
+    Duplicate,
+    LogPosition,
+    ProducerOverlay,
+    ProducerTable,
+    SentBatch,
+)
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import FencedProducer, OutOfOrderSequence, RaftmqError
 from tests.mutants.table import Patch, instead, mutant
@@ -23,14 +30,14 @@ PARTITION_MACHINE = "tests/core/partition/test_partition_machine.py"
 
 
 def _decide(patch: Patch, deciding: Any) -> None:
-    patch.setattr(producers, "decide", deciding)
-    patch.setattr(producers, "decide", deciding)
+    patch.setattr(producer_state, "decide", deciding)
+    patch.setattr(producer_state, "decide", deciding)
 
 
 @mutant(AREA)
 def skip_deduplication(patch: Patch) -> None:
     """A batch whose sequence was used before is appended again."""
-    decide = producers.decide
+    decide = producer_state.decide
 
     def deciding(state: Any, batch: Any) -> Any:
         try:
@@ -42,10 +49,10 @@ def skip_deduplication(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/core/partition/test_producers.py", "test_a_gap_is_out_of_order")
+@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_a_gap_is_out_of_order")
 def gap_accepted(patch: Patch) -> None:
     """A batch is appended although the one before it is missing."""
-    decide = producers.decide
+    decide = producer_state.decide
 
     def deciding(state: Any, batch: Any) -> Any:
         try:
@@ -56,10 +63,10 @@ def gap_accepted(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/core/partition/test_producers.py", "test_an_older_epoch_is_fenced_whatever_its_sequence")
+@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_an_older_epoch_is_fenced_whatever_its_sequence")
 def older_epoch_accepted(patch: Patch) -> None:
     """A producer that was fenced goes on."""
-    decide = producers.decide
+    decide = producer_state.decide
 
     def deciding(state: Any, batch: Any) -> Any:
         try:
@@ -88,10 +95,12 @@ def producers_expire_early(patch: Patch) -> None:
     patch.setattr(ProducerTable, "is_expired", lambda self, state, log_tick: log_tick - state.log_tick >= 100)
 
 
-@mutant(AREA, "tests/core/partition/test_producers.py", "test_a_batch_in_the_window_is_a_duplicate_with_its_original")
+@mutant(
+    AREA, "tests/core/partition/test_producer_state.py", "test_a_batch_in_the_window_is_a_duplicate_with_its_original"
+)
 def window_of_two(patch: Patch) -> None:
     """Only the last two batches of a producer are remembered."""
-    patch.setattr(producers, "WINDOW", 2)
+    patch.setattr(producer_state, "WINDOW", 2)
 
 
 @mutant(AREA)

@@ -6,18 +6,18 @@ from contextlib import suppress
 from typing import Any
 
 from raftmq.common.ids import LogIndex
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records import entry
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.records import log_entry
 from raftmq.core.records.state_machine import StateKind
-from raftmq.node.interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
-from raftmq.node.replica.driver import Driver
+from raftmq.node.io_interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
+from raftmq.node.replica.io_driver import Driver
+from raftmq.node.replica.io_rounds import RoundOutput
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.replication import ReadBack
-from raftmq.node.replica.rounds import RoundOutput
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.sync_checkpoint import Marker
 from tests.mutants.table import Patch, instead, mutant
@@ -83,7 +83,7 @@ def truncation_not_written(patch: Patch) -> None:
         return made, reads
 
 
-@mutant(AREA, "tests/node/replica/test_driver.py", "test_a_real_store_gets_the_same_calls")
+@mutant(AREA, "tests/node/replica/test_io_driver.py", "test_a_real_store_gets_the_same_calls")
 def no_sync(patch: Patch) -> None:
     """The storage thread reports what it has written, and not synced."""
 
@@ -171,11 +171,11 @@ def applied_before_committed(patch: Patch) -> None:
             core.commit_index = max(committed, core.applied_index)
 
 
-@mutant(AREA, "tests/core/records/test_entry.py", "test_no_damaged_row_is_taken_for_an_entry")
+@mutant(AREA, "tests/core/records/test_log_entry.py", "test_no_damaged_row_is_taken_for_an_entry")
 def checksums_not_compared(patch: Patch) -> None:
     """Whatever the disk gives back is taken for what was written."""
-    real = entry.crc32c
-    patch.setattr(entry, "crc32c", lambda data: _Agreeing(real(data)))
+    real = log_entry.crc32c
+    patch.setattr(log_entry, "crc32c", lambda data: _Agreeing(real(data)))
 
 
 class _Agreeing(int):

@@ -8,21 +8,21 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
-from raftmq.client._queue import settling
+from raftmq.client._queue import acknowledgements
 from raftmq.client._queue.key_ordering import KeyRun
 from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
 from raftmq.common import grpc_status as status
 from raftmq.common.ids import LeaseId, Offset
-from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable
-from raftmq.core.partition.queues import ops, stored_state
+from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable
+from raftmq.core.partition.queues import command_handlers, state_codec
 from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
-from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Lease, Leases
-from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.records import Parked
+from raftmq.core.partition.queues.record_state import Parked
+from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.admin import QueueAdminMethods
@@ -31,10 +31,10 @@ from raftmq.node.replica.leader.depth_limits import Depth, Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
 from raftmq.node.replica.queues.expiry_sweeper import Sweeper
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.lease_scope import LeaseScope
-from raftmq.node.replica.queues.lookahead import Lookahead
+from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
-from raftmq.node.replica.queues.requests import PublishRequest, SettleRequest
+from raftmq.node.replica.queues.read_ahead import Lookahead
+from raftmq.node.replica.queues.request_types import PublishRequest, SettleRequest
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
@@ -76,7 +76,7 @@ def lease_expires_early(patch: Patch) -> None:
 def secret_not_compared(patch: Patch) -> None:
     """Whoever guesses the number of a lease may settle it."""
 
-    @instead(patch, ops, "settle")
+    @instead(patch, command_handlers, "settle")
     def settling(settle: Any, group: QueueGroup, op: Any, now: Now) -> Any:
         lease = group.leases.get(op.lease)
         if lease is not None:
@@ -88,7 +88,7 @@ def secret_not_compared(patch: Patch) -> None:
 def acked_redelivered_after_restore(patch: Patch) -> None:
     """What was acknowledged of a page of records is not written down."""
 
-    @instead(patch, stored_state, "_encode_open")
+    @instead(patch, state_codec, "_encode_open")
     def encoding(encode: Any, group: QueueGroup, page: int) -> bytes | None:
         everything = OffsetSet()
         everything.add_range(group.start, group.frontier)
@@ -113,7 +113,7 @@ def retry_not_counted(patch: Patch) -> None:
         group.give_back(offset, _[-1])
         return Status.OK
 
-    patch.setattr(ops, "_fail", failing)
+    patch.setattr(command_handlers, "_fail", failing)
 
 
 @mutant(AREA, KEEPING, "test_parked_records_outlive_a_restart")
@@ -138,7 +138,7 @@ def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
 def redriven_too_late(patch: Patch) -> None:
     """A dead letter that is redriven after its time is gone."""
 
-    @instead(patch, ops, "redrive")
+    @instead(patch, command_handlers, "redrive")
     def redriving(redrive: Any, group: QueueGroup, op: Redrive, now: Now) -> Any:
         expires = {offset: group.records.expires[offset] for offset in op.offsets}
         answer = redrive(group, op, now)
@@ -152,7 +152,7 @@ def redriven_too_late(patch: Patch) -> None:
 def retries_cancelled(patch: Patch) -> None:
     """What has failed, and waits for its back-off, can be cancelled as if it had never been delivered."""
 
-    @instead(patch, ops, "cancel")
+    @instead(patch, command_handlers, "cancel")
     def cancelling(cancel: Any, group: QueueGroup, op: Cancel, now: Now) -> Any:
         if op.offset < group.frontier and op.offset in group.delayed:
             group.close_idle(op.offset, QueueCounter.CANCELLED, now)
@@ -202,7 +202,7 @@ def lease_counted_from_the_answer(patch: Patch) -> None:
 @mutant(AREA, SETTLING, "test_nobody_knows_of_a_verdict_that_is_late_only_when_it_is_repeated")
 def doubtful_verdict_told_refused(patch: Patch) -> None:
     """A client says that a verdict was surely not taken, of which an attempt before may have counted."""
-    patch.setattr(settling, "_rejection", lambda error, doubtful: status.from_message(error))
+    patch.setattr(acknowledgements, "_rejection", lambda error, doubtful: status.from_message(error))
 
 
 @mutant(AREA)
@@ -287,7 +287,7 @@ def work_done_before_not_acknowledged(patch: Patch) -> None:
 @mutant(AREA, SETTLING, "test_the_last_error_does_not_hide_that_an_attempt_before_may_have_counted")
 def doubtful_call_told_refused(patch: Patch) -> None:
     """A client tells of its last attempt only, whatever may have become of those before."""
-    patch.setattr(settling, "with_outcome", lambda error, outcome: error)
+    patch.setattr(acknowledgements, "with_outcome", lambda error, outcome: error)
     patch.setattr(OutcomeTracker, "of", lambda self, error: error)
 
 
@@ -383,14 +383,14 @@ def releases_without_limit(patch: Patch) -> None:
         group.give_back(offset, now)
         return Status.OK
 
-    patch.setattr(ops, "_come_back", coming_back)
+    patch.setattr(command_handlers, "_come_back", coming_back)
 
 
 @mutant(AREA, ON_TIME, "test_what_does_not_fit_an_answer_was_not_delivered")
 def unseen_delivery_counted(patch: Patch) -> None:
     """A message that nobody has seen counts as delivered."""
 
-    @instead(patch, ops, "settle")
+    @instead(patch, command_handlers, "settle")
     def settling(settle: Any, group: QueueGroup, op: Any, now: Now) -> Any:
         return settle(group, replace(op, undelivered=False), now)
 
@@ -420,7 +420,7 @@ def own_lease_not_found(patch: Patch) -> None:
 def own_lease_only_grows(patch: Patch) -> None:
     """The lease of a single message is made longer, but never shorter."""
 
-    @instead(patch, ops, "retime")
+    @instead(patch, command_handlers, "retime")
     def retiming(retime: Any, group: QueueGroup, op: Any, now: Now) -> Any:
         lease = group.leases.holding(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
         return retime(group, replace(op, lease_ms=max(op.lease_ms, lease.deadline - now.log_tick if lease else 0)), now)
@@ -439,18 +439,18 @@ def own_lease_ends_with_the_others(patch: Patch) -> None:
 def late_ack_of_what_another_has(patch: Patch) -> None:
     """A late acknowledgement takes its message from the worker that has it now."""
 
-    @instead(patch, ops, "_ack_late")
+    @instead(patch, command_handlers, "_ack_late")
     def acknowledging(ack_late: Any, group: QueueGroup, op: Any, offset: int, key: bytes, now: Now) -> Any:
         for number, lease in group.leases:
             if offset in lease.open_offsets() and not lease.producer_id:
-                return ops._settle_one(group, lease, replace(op, lease=number), offset, key, now)
+                return command_handlers._settle_one(group, lease, replace(op, lease=number), offset, key, now)
         return ack_late(group, op, offset, key, now)
 
 
 @mutant(AREA, OWN, "test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key")
 def late_ack_overtakes(patch: Patch) -> None:
     """A late acknowledgement counts though an earlier message of its key is to come again."""
-    patch.setattr(ops, "_overtakes", lambda *_: False)
+    patch.setattr(command_handlers, "_overtakes", lambda *_: False)
 
 
 @mutant(AREA, OWN, "test_the_time_of_the_first_delivery_is_kept")
@@ -548,7 +548,7 @@ def lease_origin_not_stored(patch: Patch) -> None:
 def late_ack_of_undelivered_record(patch: Patch) -> None:
     """A late acknowledgement removes a message that was never delivered."""
 
-    @instead(patch, ops, "_ack_late")
+    @instead(patch, command_handlers, "_ack_late")
     def acknowledging(ack_late: Any, group: QueueGroup, op: Any, offset: int, *rest: Any) -> Any:
         if offset in group.open and not group.records.deliveries[offset]:
             group.records.set(group.records.deliveries, offset, 1)

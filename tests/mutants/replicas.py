@@ -7,7 +7,7 @@ from typing import Any
 
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.errors import LeadershipLost, OffsetOutOfRange, Outcome
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.replica.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
 from raftmq.node.replica.leader.depth_limits import DepthLimiter
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
@@ -15,7 +15,7 @@ from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.reading import OffsetBounds
+from raftmq.node.replica.partition_reader import OffsetBounds
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "replicas"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from raftmq.core.raft.progress import Progress
-from raftmq.node.transport import calls, peer_stream, probe, resolver, server
+from raftmq.node.transport import liveness_probe, peer_rpc_client, peer_stream, resolver, server
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.node.transport.wire import headers, outbound
-from raftmq.node.transport.wire.call import Call
-from raftmq.node.transport.wire.connection import Connection
+from raftmq.node.transport.wire.grpc_call import Call
+from raftmq.node.transport.wire.http2_connection import Connection
 from raftmq.node.transport.wire.inbound import InboundCall
 from tests.mutants.table import Patch, instead, mutant
 
@@ -89,7 +89,7 @@ def forget_resolved_addresses(patch: Patch) -> None:
 @mutant(AREA, PROXIES, "test_calls_beyond_the_stream_limit_use_more_connections_until_the_load_falls")
 def one_forward_connection(patch: Patch) -> None:
     """All forwarded calls share one connection, so long polls use up a proxy's stream limit."""
-    patch.setattr(calls, "FORWARD_CONNECTIONS_MAX", 1)
+    patch.setattr(peer_rpc_client, "FORWARD_CONNECTIONS_MAX", 1)
 
 
 @mutant(AREA, PROXIES, "test_a_black_hole_behind_the_proxy_ends_streams_and_calls")
@@ -107,7 +107,7 @@ def proxy_restart_is_node_down(patch: Patch) -> None:
 @mutant(AREA, PROXIES, "test_a_stream_that_the_proxy_cuts_is_not_a_lost_node")
 def probe_a_proxy_with_tls(patch: Patch) -> None:
     """A plain-text HTTP/2 proxy is probed with a TLS handshake, and its hanging up counts as the node being down."""
-    patch.setattr(probe, "GREETING", probe.client_hello())
+    patch.setattr(liveness_probe, "GREETING", liveness_probe.client_hello())
 
 
 @mutant(AREA, PEER_STREAM, "test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_dies")

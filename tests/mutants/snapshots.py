@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.raft.core import Core
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.state_machine import StateKind
 from raftmq.node.replica.snapshots.install import IncomingSnapshot

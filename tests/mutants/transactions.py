@@ -9,21 +9,21 @@ from typing import Any
 from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
-from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.transactions import Aborted, Transactions
 from raftmq.core.transactions import commands, transaction
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
-from raftmq.node.coordinator.transaction_ends import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.replica import reading
+from raftmq.node.replica import partition_reader
 from raftmq.node.replica.leader.transactions import Enlistments
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "transactions"
 COORDINATING = "tests/node/coordinator/test_transactions.py"
 LATE = "tests/node/coordinator/test_late_ends.py"
-DECIDING = "tests/core/transactions/test_machine.py"
+DECIDING = "tests/core/transactions/test_state_machine.py"
 
 
 @mutant(AREA, COORDINATING, "test_the_next_coordinator_ends_what_was_decided")
@@ -182,8 +182,8 @@ def aborted_for_good(patch: Patch) -> None:
     def is_seen(batch: Any, aborted: Sequence[Aborted]) -> bool:
         return seen(batch, [replace(one, marker=Offset(1 << 60)) for one in aborted])
 
-    seen = reading.is_seen
-    patch.setattr(reading, "is_seen", is_seen)
+    seen = partition_reader.is_seen
+    patch.setattr(partition_reader, "is_seen", is_seen)
 
 
 @mutant(AREA)

@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.core.raft import voting
-from raftmq.core.raft.core import Core
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.messages import Ready
 from raftmq.core.raft.node import RaftNode, Transitions
 from raftmq.core.raft.progress import ProgressTracker
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState, Role
-from raftmq.node.controller import disk_epochs
+from raftmq.node.controller import disk_rollback_detection
 from raftmq.node.replica.leader.append import GroupFollowers
 from raftmq.node.storage import lost_write_detection, memory_store
 from tests.mutants.table import Patch, instead, mutant
@@ -161,4 +161,4 @@ def election_timeouts_alike(patch: Patch) -> None:
 @mutant(AREA, OLD_COPIES, "test_a_machine_set_back_to_a_snapshot_does_not_outvote_what_it_forgot")
 def older_copies_unnoticed(patch: Patch) -> None:
     """Nobody tells a disk that was put back from an older copy from the one that it was."""
-    patch.setattr(disk_epochs, "_knows", lambda *epochs: True)
+    patch.setattr(disk_rollback_detection, "_knows", lambda *epochs: True)

@@ -8,7 +8,7 @@ from pathlib import Path
 from raftmq import protocols
 from raftmq.protocols.amqp.methods import METHODS
 from raftmq.protocols.kafka.encoding import Field
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.message_schemas import APIS
 
 _HEAD = '''"""The fields of decoded {protocol} requests, for the type checker only.
 
@@ -52,7 +52,7 @@ def generated() -> dict[Path, str]:
     kafka = _HEAD.format(protocol="Kafka", source="messages", imports=imports)
     for api in APIS.values():
         kafka += "".join(_kafka_classes(class_name(api.key.name), api.fields[0]))
-    imports = "from typing import Protocol\n\nfrom raftmq.protocols.amqp.fields import Table"
+    imports = "from typing import Protocol\n\nfrom raftmq.protocols.amqp.field_tables import Table"
     amqp = _HEAD.format(protocol="AMQP", source="methods", imports=imports)
     for method in METHODS.values():
         if fields := {name: _AMQP_TYPES.get(kind, "int") for name, kind in method.fields if name != "_"}:

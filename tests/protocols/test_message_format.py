@@ -14,17 +14,17 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import check_records
-from raftmq.core.records.header_seals import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
+from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
 from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, describe_headers, headers_of
 from raftmq.errors import InvalidArgument
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.header_values import from_header, to_header
+from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
-from raftmq.protocols.amqp.records import PROPERTIES_BYTES_MAX, UNVERIFIED_USER, envelope_of, written_record
-from raftmq.protocols.sqs import records
+from raftmq.protocols.amqp.record_mapping import PROPERTIES_BYTES_MAX, UNVERIFIED_USER, envelope_of, written_record
+from raftmq.protocols.sqs import record_mapping
 from raftmq.v1 import types_pb2
 
 SEEDED = settings(max_examples=60, derandomize=True, deadline=None)
@@ -43,12 +43,12 @@ def record_of(message: Message) -> types_pb2.Record:
 
 
 def through_kafka(record: types_pb2.Record) -> types_pb2.Record:
-    written = kafka.write_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
-    return kafka.record_set(kafka.read_batch(written).records, 1).records[0]
+    written = kafka_batch.write_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
+    return kafka_batch.record_set(kafka_batch.read_batch(written).records, 1).records[0]
 
 
 def envelope(headers: dict[str, Any] | None = None, **properties: bytes) -> Envelope:
-    table = {} if headers is None else {"headers": fields.table(headers)}
+    table = {} if headers is None else {"headers": field_tables.table(headers)}
     return Envelope(route_of("shop", "orders.new"), write_properties(table | properties))
 
 
@@ -88,9 +88,9 @@ def send_amqp(message: Message) -> tuple[types_pb2.Record, Message]:
 
 def send_sqs(message: Message) -> tuple[types_pb2.Record, Message]:
     headers = {name: value for name, value in message.headers if re.fullmatch("[a-zä-]+", name) and value}
-    attributes = records.attributes_as_json({name: ("Binary", value) for name, value in headers.items()})
+    attributes = record_mapping.attributes_as_json({name: ("Binary", value) for name, value in headers.items()})
     record = types_pb2.Record(value=b"text", key=b"group")
-    records.add_attributes(record, records.attributes_of({"MessageAttributes": attributes}))
+    record_mapping.add_attributes(record, record_mapping.attributes_of({"MessageAttributes": attributes}))
     check_records([record])
     return record, Message(b"text", b"group", list(headers.items()))
 
@@ -119,16 +119,16 @@ def receive_amqp(record: types_pb2.Record) -> Received:
 
 
 def receive_sqs(record: types_pb2.Record) -> Received:
-    body, marks = records.body_in(record)
-    attributes = records.attributes_in(record, records.system_headers(record, NO_SEALS, 0), marks)
-    for name, attribute in records.attributes_as_json(attributes).items():
-        assert records.attributes_of({"MessageAttributes": {name: attribute}}) == {name: attributes[name]}
-    group = records.group_id(record, is_fifo=True)
-    assert records.text_of(group.encode())
+    body, marks = record_mapping.body_in(record)
+    attributes = record_mapping.attributes_in(record, record_mapping.system_headers(record, NO_SEALS, 0), marks)
+    for name, attribute in record_mapping.attributes_as_json(attributes).items():
+        assert record_mapping.attributes_of({"MessageAttributes": {name: attribute}}) == {name: attributes[name]}
+    group = record_mapping.group_id(record, is_fifo=True)
+    assert record_mapping.text_of(group.encode())
     key = base64.b64decode(group[7:]) if group.startswith("base64:") else group.encode()
     return _with_other_headers(
-        base64.b64decode(body) if records.ENCODING in marks else body.encode(),
-        None if group == records.NO_KEY_GROUP else key,
+        base64.b64decode(body) if record_mapping.ENCODING in marks else body.encode(),
+        None if group == record_mapping.NO_KEY_GROUP else key,
         {name: value for name, (_, value) in attributes.items()},
     )
 
@@ -184,27 +184,27 @@ def test_the_list_of_other_headers_fits_and_counts_all(headers: list[Header], ma
 
 
 def test_an_sqs_id_is_the_amqp_message_id() -> None:
-    record = record_of(Message(b"", None, [(records.ID, b"id-7")]))
+    record = record_of(Message(b"", None, [(record_mapping.ID, b"id-7")]))
     assert envelope_of(record, "queue").properties["message_id"] == b"id-7"
 
 
 def test_a_changed_attribute_loses_a_type_that_it_no_longer_has() -> None:
     record = types_pb2.Record()
-    records.add_attributes(record, {"size": ("Number", b"43")})
-    assert records.attributes_in(edited(record, {"size": b"large"}), {}, {}) == {"size": ("String", b"large")}
+    record_mapping.add_attributes(record, {"size": ("Number", b"43")})
+    assert record_mapping.attributes_in(edited(record, {"size": b"large"}), {}, {}) == {"size": ("String", b"large")}
 
 
 # -- AMQP's types ------------------------------------------------------------------------------------------------------
 
 NARROW = [b"b\xff", b"s\0\7", b"I\0\0\0\7", b"f" + struct.pack(">f", 0.1), b"t\2", b"S\0\0\0\1\xff"]
 PLAIN = st.none() | st.booleans() | st.integers(-9, 9) | st.floats() | SHORT | st.text(max_size=3)
-SPECIAL = st.sampled_from([Decimal("4.90"), Decimal("1E-20"), fields.Timestamp(1_700_000_000)])
+SPECIAL = st.sampled_from([Decimal("4.90"), Decimal("1E-20"), field_tables.Timestamp(1_700_000_000)])
 WRITTEN = st.recursive(
-    (PLAIN | SPECIAL).map(fields.write) | st.sampled_from(NARROW),
+    (PLAIN | SPECIAL).map(field_tables.write) | st.sampled_from(NARROW),
     lambda inner: (
-        st.lists(inner, max_size=3).map(lambda items: b"A" + fields.long(b"".join(items)))
+        st.lists(inner, max_size=3).map(lambda items: b"A" + field_tables.long(b"".join(items)))
         | st.dictionaries(st.text(max_size=2), inner, max_size=3).map(
-            lambda one: b"F" + fields.long(fields.joined(one))
+            lambda one: b"F" + field_tables.long(field_tables.joined(one))
         )
     ),
     max_leaves=5,
@@ -214,14 +214,14 @@ TABLE_NAMES = st.sampled_from(["a", "b", "", "type", "amqp", "raftmq-routing-key
 
 @SEEDED
 @given(st.dictionaries(TABLE_NAMES, WRITTEN, max_size=5), st.sampled_from([{}, {"type": b"t"}]), st.booleans())
-@example({AMQP_SEAL: fields.write("own")}, {}, True)
+@example({AMQP_SEAL: field_tables.write("own")}, {}, True)
 def test_amqp_consumers_get_the_same_bytes(entries: dict[str, bytes], properties: Any, is_legacy: bool) -> None:
-    sent = Envelope(route_of("shop", ""), write_properties({"headers": fields.joined(entries), **properties}))
+    sent = Envelope(route_of("shop", ""), write_properties({"headers": field_tables.joined(entries), **properties}))
     assert envelope_of(published(sent, is_legacy=is_legacy), "queue").whole == sent.whole
 
 
 def test_other_protocols_read_tables_and_arrays_as_json() -> None:
-    death = [{"count": 1, "time": fields.Timestamp(9), "routing-keys": ["a"]}]
+    death = [{"count": 1, "time": field_tables.Timestamp(9), "routing-keys": ["a"]}]
     headers = dict(headers_of(published(envelope({"x-death": death, "none": None}))))
     assert (json.loads(headers["x-death"]), headers["none"]) == (death, b"")
 
@@ -276,13 +276,15 @@ TAMPERING: list[Callable[[types_pb2.Record], object]] = [
 
 @pytest.mark.parametrize("tamper", TAMPERING)
 def test_a_sender_is_believed_only_with_its_seal(tamper: Callable[[types_pb2.Record], object]) -> None:
-    by_sqs = record_of(Message(b"body", None, [(records.SENDER, b"admin")]))
+    by_sqs = record_of(Message(b"body", None, [(record_mapping.SENDER, b"admin")]))
     SEALS.add(SQS_SEAL, by_sqs)
     by_amqp = published(envelope(user_id=b"admin"), seals=SEALS)
 
     def senders(append_time_ms: int) -> tuple[bytes | None, bytes | None]:
-        system = records.system_headers(by_sqs, SEALS, append_time_ms)
-        return system.get(records.SENDER), envelope_of(by_amqp, "q", SEALS, append_time_ms).properties.get("user_id")
+        system = record_mapping.system_headers(by_sqs, SEALS, append_time_ms)
+        return system.get(record_mapping.SENDER), envelope_of(by_amqp, "q", SEALS, append_time_ms).properties.get(
+            "user_id"
+        )
 
     assert senders(1_000) == (b"admin", b"admin")
     tamper(by_sqs)
@@ -293,8 +295,10 @@ def test_a_sender_is_believed_only_with_its_seal(tamper: Callable[[types_pb2.Rec
 
 
 def test_neither_another_seal_nor_a_move_makes_a_claim_true() -> None:
-    record = published(envelope({records.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
+    record = published(envelope({record_mapping.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
     record.headers.add(name=SQS_SEAL, value=dict(headers_of(record))[AMQP_SEAL])
-    assert (system := records.system_headers(record, SEALS, 1_000)) == {}
-    assert b"admin" in records.attributes_in(record, system, {})[OTHER_HEADERS][1]
-    assert records.system_headers(records.moved(record, system, "id", SEALS), SEALS, 1_000) == {records.ID: b"id"}
+    assert (system := record_mapping.system_headers(record, SEALS, 1_000)) == {}
+    assert b"admin" in record_mapping.attributes_in(record, system, {})[OTHER_HEADERS][1]
+    assert record_mapping.system_headers(record_mapping.moved(record, system, "id", SEALS), SEALS, 1_000) == {
+        record_mapping.ID: b"id"
+    }

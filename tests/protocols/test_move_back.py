@@ -11,7 +11,7 @@ from pamqp.commands import Basic
 import raftmq
 from raftmq.core.metadata.users import Users
 from raftmq.core.records.batch import partition_for_key
-from raftmq.core.records.header_seals import Seals
+from raftmq.core.records.header_signatures import Seals
 from raftmq.core.records.headers import DEATH_VALID_IN, LAST_DEATH_QUEUE
 from raftmq.errors import PreconditionFailed
 from tests.protocols.amqp.client import Client, until

@@ -11,20 +11,20 @@ from typing import Any
 import pytest
 
 from raftmq.cli.commands.rabbitmq.vhost_selection import earlier_import
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule, with_rules
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
-from raftmq.common.auth.rules import Operation, Resource, Rule, with_rules
+from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.scram import MECHANISMS, ClientExchange
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import acls, features, users
+from raftmq.core.metadata import acls, feature_gates, users
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.node.broker.security.authorizer import Authorizer, full_name
 from raftmq.protocols.amqp import permissions
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
 from raftmq.server.definitions.rabbitmq.purge_permission import limit_purging
 from raftmq.v1 import exchanges_pb2
@@ -221,7 +221,7 @@ async def test_an_imported_password_works_and_its_hash_does_not(algorithm: str) 
     assert await log_in("sé:c") == ANN
     if algorithm == "plain":
         return
-    assert features.needed_for(event) == features.RABBITMQ_USERS
+    assert feature_gates.needed_for(event) == feature_gates.RABBITMQ_USERS
     digest = base64.b64decode(exported["password_hash"])[4:]
     assert not any(digest in field for field in (verifiers[0].salt, verifiers[0].stored_key, verifiers[0].server_key))
     for secret in (exported["password_hash"], digest.hex()):
@@ -251,5 +251,5 @@ def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> N
 def test_earlier_cluster_versions_get_none_of_the_new_events() -> None:
     rules = (Rule("ann", Resource.TOPIC, "~*", 1), Rule("ann", Resource.BINDING, "a", 1))
     events = [VirtualHostCreated("live"), *(acls.RulesSet((rule,)) for rule in rules)]
-    assert [features.needed_for(event) for event in events] == [13, 13, 13]
-    assert features.needed_for(acls.RulesSet((Rule("ann", Resource.GROUP, "a~b", 1),))) == features.USERS
+    assert [feature_gates.needed_for(event) for event in events] == [13, 13, 13]
+    assert feature_gates.needed_for(acls.RulesSet((Rule("ann", Resource.GROUP, "a~b", 1),))) == feature_gates.USERS

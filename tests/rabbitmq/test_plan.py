@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.commands.rabbitmq.amqp_consumer import Address
-from raftmq.server.definitions.rabbitmq.exports import Definitions
-from raftmq.server.definitions.rabbitmq.plan import Plan, Remarks, plan_of
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, plan_of
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, policy, queue
 
 QUORUM = {"x-queue-type": "quorum"}

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
 from raftmq.common.auth.roles import Role, rules_of
 

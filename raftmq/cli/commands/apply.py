@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.runtime import Target, client_command
+from raftmq.cli.command_runner import Target, client_command
 from raftmq.client import Client
 from raftmq.client.plans import Plan
 from raftmq.errors import RaftmqError, Unimplemented

@@ -15,12 +15,12 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import JsonOption, Target, client_command
 
 if TYPE_CHECKING:
     from raftmq.node.backup.backup_reader import BackupCheck, PartitionCheck
-    from raftmq.node.backup.files import Manifest, MissingPartition
+    from raftmq.node.backup.file_format import Manifest, MissingPartition
     from raftmq.node.backup.job import BackupProgress
     from raftmq.node.backup.transaction_outcomes import Outcomes
 
@@ -59,7 +59,7 @@ async def backup(
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.job import BackupJob
-        from raftmq.node.backup.offline import opened
+        from raftmq.node.backup.offline_reader import opened
         from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
         began = time.monotonic()
@@ -129,8 +129,8 @@ def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
 @contextmanager
 def command_errors() -> Iterator[None]:
     """Convert backup and storage errors that are raised in this context to CommandError."""
-    from raftmq.node.backup.files import DamagedBackup, NoBackup
-    from raftmq.node.interfaces import StorageError, StorageRefused
+    from raftmq.node.backup.file_format import DamagedBackup, NoBackup
+    from raftmq.node.io_interfaces import StorageError, StorageRefused
 
     try:
         yield

@@ -11,10 +11,10 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.durations import duration_option
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
+from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
-from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
+from raftmq.common.tls.certificate_authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
 from raftmq.common.tls.certificates import Certificate, parse
 from raftmq.common.tls.pem import CertificateError, blocks, read
 from raftmq.config.certificates import CertificateDirectory, make, write

@@ -21,12 +21,12 @@ from rich.table import Table
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.durations import duration_option
+from raftmq.cli.command_runner import JsonOption, edge, run
+from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import JsonOption, edge, run
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load as load_config
-from raftmq.testing.chaos import engine, experiment, proxies, source_loss, template, verdict
+from raftmq.testing.chaos import engine, experiment, mirror_failover, proxies, template, verdict
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
@@ -207,14 +207,14 @@ def run_failover(
         if folder.exists():
             raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
         try:
-            history = await source_loss.run(folder, sys.executable, LocalCluster, output.notice)
+            history = await mirror_failover.run(folder, sys.executable, LocalCluster, output.notice)
         except TimeoutError:
             raise CommandError(
                 "FAIL: the mirror failover experiment timed out before it finished",
                 hint=f"the experiment's logs are in {folder}",
             ) from None
         violations = history.violations()
-        is_valid = history.round_trip_ms >= source_loss.ROUND_TRIP_MS
+        is_valid = history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
         result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
         output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)

@@ -1,4 +1,4 @@
-"""``raftmq cluster`` has the status and transfer-leader commands. The others are in ``operations``."""
+"""``raftmq cluster`` has the status and transfer-leader commands. The others are in ``cluster_operations``."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import output, status
-from raftmq.cli.commands import operations
+from raftmq.cli import output, status_formatting
+from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.commands import cluster_operations
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client import Client
 from raftmq.client.types import ClusterNodeDescription
 from raftmq.errors import RaftmqError, Unavailable
 
 app = typer.Typer(help="Show the cluster's status, and manage nodes, replicas and leaders.", no_args_is_help=True)
-app.command("add-node")(operations.add_node)
-app.command("drain")(operations.drain)
-app.command("remove-node")(operations.remove_node)
-app.command("move-replica")(operations.move_replica)
-app.command("repair-node")(operations.repair_node)
-app.command("balance")(operations.balance)
-app.command("recover")(operations.recover)
-app.command("operations")(operations.operations)
-app.command("upgrade")(operations.upgrade)
+app.command("add-node")(cluster_operations.add_node)
+app.command("drain")(cluster_operations.drain)
+app.command("remove-node")(cluster_operations.remove_node)
+app.command("move-replica")(cluster_operations.move_replica)
+app.command("repair-node")(cluster_operations.repair_node)
+app.command("balance")(cluster_operations.balance)
+app.command("recover")(cluster_operations.recover)
+app.command("operations")(cluster_operations.operations)
+app.command("upgrade")(cluster_operations.upgrade)
 
 
 @app.command("status")
@@ -43,10 +43,10 @@ async def show_status(
     """
     snapshot = await _query_status(target)
     if as_json:
-        output.show_json(status.as_json(snapshot))
+        output.show_json(status_formatting.as_json(snapshot))
     else:
-        output.show(status.render(snapshot, by_process=processes))
-    if status.health(snapshot).level is not status.Level.HEALTHY:
+        output.show(status_formatting.render(snapshot, by_process=processes))
+    if status_formatting.health(snapshot).level is not status_formatting.Level.HEALTHY:
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -81,7 +81,7 @@ async def transfer_leader(
     output.say(f"transferred the leadership of {what}")
 
 
-async def _query_status(target: Target) -> status.Snapshot:
+async def _query_status(target: Target) -> status_formatting.Snapshot:
     """Query the cluster's status without first fetching topic metadata, so that this also works on an isolated node.
 
     A node that the controller's leader cannot reach does not know the topics, but still knows the other nodes. If no
@@ -97,7 +97,7 @@ async def _query_status(target: Target) -> status.Snapshot:
         await client.close()
 
 
-async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Snapshot:
+async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_formatting.Snapshot:
     """Ask every node for its state, and merge the responses into one cluster status.
 
     `named` lists the ids of the configured nodes, which are expected to respond.
@@ -107,7 +107,7 @@ async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Sna
 
     async def judge(node: ClusterNodeDescription) -> tuple[str, ...]:
         try:
-            return status.unready(node, await client.cluster.server_info(node.info.node_id))
+            return status_formatting.unready(node, await client.cluster.server_info(node.info.node_id))
         except RaftmqError:
             return ()  # reported as a node that does not answer
 
@@ -115,4 +115,4 @@ async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Sna
     old = [node for node in cluster.nodes if node.info.node_id in survey.views.keys() - unready.keys()]
     judged = await asyncio.gather(*map(judge, old))
     unready |= {node.info.node_id: why for node, why in zip(old, judged, strict=True)}
-    return status.Snapshot(cluster, survey.replicas, unready, survey)
+    return status_formatting.Snapshot(cluster, survey.replicas, unready, survey)

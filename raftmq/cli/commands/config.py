@@ -9,10 +9,10 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import DEFAULT_CONFIG, JsonOption, edge
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.runtime import DEFAULT_CONFIG, JsonOption, edge
 from raftmq.config import CONFIG_VARIABLE, dump, load
-from raftmq.config.checking import Finding, Severity, check
+from raftmq.config.validation import Finding, Severity, check
 
 app = typer.Typer(help="Validate or print the configuration.", no_args_is_help=True)
 _COLOURS = {Severity.ERROR: "bold red", Severity.WARNING: "yellow"}

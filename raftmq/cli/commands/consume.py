@@ -16,9 +16,9 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.input.rows import separator_of
+from raftmq.cli.command_runner import PartitionsOption, RetryNotifier, Target, client_command, while_read
+from raftmq.cli.input.record_parser import separator_of
 from raftmq.cli.offset_options import Position, check_reached, explain_out_of_range, now_of, start_of
-from raftmq.cli.runtime import PartitionsOption, RetryNotifier, Target, client_command, while_read
 from raftmq.cli.stdout_pipe import write_taken
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client._consume.commits import CommitMode

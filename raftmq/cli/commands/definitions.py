@@ -10,14 +10,14 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
-from raftmq.core.metadata.features import NEW_CLUSTER
+from raftmq.core.metadata.feature_gates import NEW_CLUSTER
 from raftmq.errors import PermissionDenied
-from raftmq.node.broker.rpc import DESCRIBE_CLUSTER, Rpc
-from raftmq.server.definitions.applying import State, apply_resources
-from raftmq.server.definitions.resources import load_resources
+from raftmq.node.broker.rpc_methods import DESCRIBE_CLUSTER, Rpc
+from raftmq.server.definitions.apply import State, apply_resources
+from raftmq.server.definitions.resource_loader import load_resources
 from raftmq.v1 import cluster_pb2
 
 app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)

@@ -9,10 +9,10 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_queues import compared_value
+from raftmq.cli.amqp_formatting import compared_value
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.cli.input.options import HeaderOption, parse_headers
-from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.exchanges import (
     BindingDescription,
     ExchangeDescription,

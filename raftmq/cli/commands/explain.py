@@ -11,9 +11,9 @@ import typer
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.amqp_queues import topic_of
+from raftmq.cli.amqp_formatting import topic_of
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
 
 app = typer.Typer(help="Diagnose the cluster, a partition, a group, a node or a record.", no_args_is_help=True)

@@ -11,10 +11,10 @@ import typer
 from rich.console import RenderableType
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
 from raftmq.cli.commands.apply import offer
 from raftmq.cli.offset_options import check_reached, now_of, start_of
-from raftmq.cli.runtime import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
-from raftmq.cli.times import moment
+from raftmq.cli.time_options import moment
 from raftmq.client.groups import GroupDescription, GroupSummary
 from raftmq.errors import InvalidArgument
 

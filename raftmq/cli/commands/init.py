@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import output, port_owners
+from raftmq.cli import output, process_lookup
+from raftmq.cli.command_runner import DEFAULT_CONFIG, edge
 from raftmq.cli.commands import certs
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import DEFAULT_CONFIG, edge
 from raftmq.config import Address, ClusterConfig, ConfigError, parse
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.template import FIRST_PORT, KAFKA_PORTS_FROM, Layout, render
@@ -141,7 +141,7 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
     if layout.is_local:
         output.notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
         addresses = [address for node in made.nodes for address in made.node(node.id).binds]
-        if taken := [address for address in addresses if port_owners.obstacle(address)]:
+        if taken := [address for address in addresses if process_lookup.obstacle(address)]:
             output.notice(
                 f"{taken[0]} is already in use: stop the process that listens there, or choose other ports with "
                 "--first-port"

@@ -13,9 +13,9 @@ from typing import Annotated
 
 import typer
 
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, run, while_read
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, run, while_read
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
 
 POLL_INTERVAL_S = 0.25

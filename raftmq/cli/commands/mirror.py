@@ -18,8 +18,8 @@ from rich.live import Live
 
 import raftmq
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
-from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.client.client import Client
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.mirror.destination import Destination

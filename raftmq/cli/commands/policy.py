@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.client.policies import PolicyDescription
 
 app = typer.Typer(help="Manage policies, which configure queues and exchanges by name.", no_args_is_help=True)

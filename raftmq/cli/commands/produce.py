@@ -14,12 +14,12 @@ import typer
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input import lines, options
+from raftmq.cli.input import line_reader, options
 from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.rows import Input, InputFormat, Row, separator_of
+from raftmq.cli.input.record_parser import Input, InputFormat, Row, separator_of
 from raftmq.cli.offset_options import OffsetRanges
-from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
 from raftmq.errors import OverflowDropped, RaftmqError
 
@@ -113,7 +113,7 @@ async def produce(
 
     Encodings, Windows line endings, spreadsheet exports and gzip are detected, and reported on standard error.
     """
-    sources = files or [lines.STDIN]
+    sources = files or [line_reader.STDIN]
     _check_format(form, key, key_separator, delimiter, deletions)
     if form != "csv" and quoting != "auto":
         raise typer.BadParameter("requires --format csv", param_hint="--quoting")
@@ -192,7 +192,7 @@ class _Sender:
         self, producer: Producer, sources: list[Path], given: Input, partition: int | None, now_ms: Callable[[], int]
     ) -> None:
         extras = self._extras
-        quiet = lines.is_interactive(sources) or not output.notices.is_terminal
+        quiet = line_reader.is_interactive(sources) or not output.notices.is_terminal
         columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} records acknowledged"), TimeElapsedColumn())
         with Progress(*columns, console=output.notices, disable=quiet, transient=True) as progress:
             task = progress.add_task("produce", total=None)
@@ -308,7 +308,7 @@ async def _check_files(sources: list[Path], given: Input) -> None:
     """Parse all CSV and JSON files once, so that an invalid row raises CommandError before anything is sent. Pipes can
     be read only once, and are checked as they are sent."""
     if given.form != "text":
-        files = [source for source in sources if source != lines.STDIN and source.is_file()]
+        files = [source for source in sources if source != line_reader.STDIN and source.is_file()]
         async for _ in _rows(files, given, quiet=True):
             pass
 
@@ -316,9 +316,9 @@ async def _check_files(sources: list[Path], given: Input) -> None:
 async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
     """Yield the records of files in chunks. An invalid line raises CommandError after the earlier rows are yielded."""
     for source in sources:
-        parser = given.parser(lines.noting(source, quiet=quiet))
+        parser = given.parser(line_reader.noting(source, quiet=quiet))
         number = 0
-        async for chunk in lines.read_lines([source], given.reading, quiet=quiet):
+        async for chunk in line_reader.read_lines([source], given.reading, quiet=quiet):
             found: list[Row] = []
             try:
                 for line in chunk:
@@ -326,9 +326,9 @@ async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> As
                     found += parser.take(line)
             except RowError as error:
                 yield found
-                raise lines.faulty(source, error, number) from None
+                raise line_reader.faulty(source, error, number) from None
             yield found
         try:
             yield parser.end()
         except RowError as error:
-            raise lines.faulty(source, error) from None
+            raise line_reader.faulty(source, error) from None

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import edge
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import edge
 
 DESCRIPTOR_SET = "raftmq.binpb"
 

@@ -12,14 +12,14 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, client_command
 from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
 from raftmq.cli.commands.produce import AcksName, AcksOption
-from raftmq.cli.durations import duration_option
-from raftmq.cli.input import lines, options
+from raftmq.cli.duration_options import duration_option
+from raftmq.cli.input import line_reader, options
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
-from raftmq.cli.input.rows import separator_of, split
+from raftmq.cli.input.record_parser import separator_of, split
 from raftmq.cli.offset_options import OffsetRanges
-from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.client import Acks, Client, NewRecord, Published
 
 GROUP_LINES_MAX = 500
@@ -61,7 +61,7 @@ async def publish(
     reading = options.reading_of(encoding, exact=exact)
     try:
         async with target.client(RetryNotifier(f"a topic bound to {name}")) as client:
-            await sender.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
+            await sender.send_all(client, files or [line_reader.STDIN], reading, separator_of(key_separator))
     finally:
         sender.report(as_json)
 
@@ -148,7 +148,7 @@ async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) ->
     """
     group: list[bytes] = []
     size = 0
-    async for chunk in lines.read_lines(sources, reading):
+    async for chunk in line_reader.read_lines(sources, reading):
         for line in chunk:
             if group and (len(group) == GROUP_LINES_MAX or size + len(line) > GROUP_BYTES_MAX):
                 yield group

@@ -11,7 +11,18 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_queues import declaration_field, declared_as, in_words, topic_of
+from raftmq.cli.amqp_formatting import declaration_field, declared_as, in_words, topic_of
+from raftmq.cli.command_runner import (
+    GroupArgument,
+    JsonOption,
+    PartitionsOption,
+    Target,
+    TopicArgument,
+    Work,
+    YesOption,
+    client_command,
+    confirm,
+)
 from raftmq.cli.commands.apply import offer
 from raftmq.cli.commands.queue_messages import (
     PartitionOption,
@@ -26,22 +37,11 @@ from raftmq.cli.commands.queue_messages import (
     retry,
 )
 from raftmq.cli.commands.queue_move_back import move_back
-from raftmq.cli.durations import duration_option
+from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.offset_options import check_reached, now_of, start_of
-from raftmq.cli.runtime import (
-    GroupArgument,
-    JsonOption,
-    PartitionsOption,
-    Target,
-    TopicArgument,
-    Work,
-    YesOption,
-    client_command,
-    confirm,
-)
-from raftmq.cli.settings import SettingsArgument, changes_of, show_settings
-from raftmq.cli.times import moment, time_option
+from raftmq.cli.setting_options import SettingsArgument, changes_of, show_settings
+from raftmq.cli.time_options import moment, time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.errors import RaftmqError, UnknownTopic

@@ -18,12 +18,8 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
-from raftmq.cli.commands.consume import bytes_field, json_line
-from raftmq.cli.durations import duration_option
-from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input.line_splitter import bytes_of
-from raftmq.cli.runtime import (
+from raftmq.cli.amqp_formatting import envelope_field, envelope_in, topic_of
+from raftmq.cli.command_runner import (
     LOOK_UP_S,
     GroupArgument,
     JsonOption,
@@ -32,7 +28,11 @@ from raftmq.cli.runtime import (
     TopicArgument,
     client_command,
 )
-from raftmq.cli.times import moment
+from raftmq.cli.commands.consume import bytes_field, json_line
+from raftmq.cli.duration_options import duration_option
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.cli.input.line_splitter import bytes_of
+from raftmq.cli.time_options import moment
 from raftmq.client import Client
 from raftmq.client.publishing import REPLY_TO, header
 from raftmq.client.queue import QueueMessage, QueueWorker

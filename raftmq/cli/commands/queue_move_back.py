@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_queues import topic_of
+from raftmq.cli.amqp_formatting import topic_of
+from raftmq.cli.command_runner import GroupArgument, JsonOption, Target, TopicArgument, client_command
 from raftmq.cli.commands.apply import show_plan
-from raftmq.cli.runtime import GroupArgument, JsonOption, Target, TopicArgument, client_command
 
 
 @client_command

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.client.types import QuotaDescription
 
 app = typer.Typer(help="Manage client quotas.", no_args_is_help=True)

@@ -12,17 +12,17 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.cli.commands.backup import command_errors, missing_lines, transaction_lines, transactions_document, when
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
-from raftmq.cli.times import span
+from raftmq.cli.time_options import span
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
 
 if TYPE_CHECKING:
     from raftmq.node.backup.backup_reader import Backup
     from raftmq.node.backup.restore_plan import RestorePlan
-    from raftmq.node.backup.restoring import RestoredNode
+    from raftmq.node.backup.restore_writer import RestoredNode
 
 
 @edge()
@@ -58,7 +58,7 @@ def restore(
     with command_errors(), output.notices.status(escape(f"reading {backup}")) as status:
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
-        from raftmq.node.backup.restoring import (
+        from raftmq.node.backup.restore_writer import (
             check_restore_id,
             check_vacant,
             new_restore_id,

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import run_node
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, fail
-from raftmq.config.locations import NODE_VARIABLE
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, fail
+from raftmq.config.default_paths import NODE_VARIABLE
 
 
 def serve(

@@ -14,8 +14,8 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, edge
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.cli.runtime import JsonOption, edge
 from raftmq.testing.sim.seed_runner import Results, Summary, faults_of, run_batch, shrink, source_hash
 from raftmq.testing.sim.simulation import STORY_EVENTS, Result, run_seed
 

@@ -10,12 +10,8 @@ from typing import Annotated, Any
 
 import typer
 
-from raftmq.cli import output, status
-from raftmq.cli.commands.apply import offer
-from raftmq.cli.commands.cluster import take_snapshot
-from raftmq.cli.commands.consume import json_line
-from raftmq.cli.offset_options import check_reached, now_of, start_of
-from raftmq.cli.runtime import (
+from raftmq.cli import output, status_formatting
+from raftmq.cli.command_runner import (
     JsonOption,
     PartitionsOption,
     Target,
@@ -25,7 +21,11 @@ from raftmq.cli.runtime import (
     client_command,
     confirm,
 )
-from raftmq.cli.settings import show_settings, with_topic_settings
+from raftmq.cli.commands.apply import offer
+from raftmq.cli.commands.cluster import take_snapshot
+from raftmq.cli.commands.consume import json_line
+from raftmq.cli.offset_options import check_reached, now_of, start_of
+from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client.admin import NewTopic
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
@@ -227,8 +227,8 @@ async def describe(
     for partition in topic.partitions:
         bounds = offsets.get(partition.partition)
         span = f"{bounds.log_start_offset} to {bounds.high_watermark}" if bounds is not None else "?"
-        rows.append((*status.partition_row(topic, partition, snapshot)[1:], span))
-    output.show(output.table(_summary(topic), (*status.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
+        rows.append((*status_formatting.partition_row(topic, partition, snapshot)[1:], span))
+    output.show(output.table(_summary(topic), (*status_formatting.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
 
 
 @app.command()

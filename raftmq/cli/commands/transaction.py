@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm
-from raftmq.cli.times import moment
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
+from raftmq.cli.time_options import moment
 from raftmq.client.transaction_admin import TransactionState, TransactionSummary
 
 app = typer.Typer(help="List, describe and abort transactions.", no_args_is_help=True)

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import output, times
+from raftmq.cli import output, time_options
+from raftmq.cli.command_runner import JsonOption, Target, Work, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import JsonOption, Target, Work, client_command
 from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessKey
 from raftmq.errors import InvalidArgument
@@ -122,7 +122,7 @@ async def list_keys(
     output.show_list(
         keys,
         ("key", "user", "made", "seed"),
-        lambda key: (key.key_id, key.user, times.moment(key.created_ms), key.seed or "missing"),
+        lambda key: (key.key_id, key.user, time_options.moment(key.created_ms), key.seed or "missing"),
         as_json=as_json,
         nothing="no access keys: 'raftmq user add-key USER' creates one",
         document=_described,

@@ -10,9 +10,9 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, edge
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.runtime import JsonOption, edge
-from raftmq.common.processes import process_directories
+from raftmq.common.process_layout import process_directories
 
 if TYPE_CHECKING:
     from raftmq.node.storage.verify import Report
@@ -41,8 +41,8 @@ def verify(
     """
     # Import lazily, so that other commands start without loading the storage engine.
     from raftmq.cli.commands import backup
-    from raftmq.node.backup.files import is_backup
-    from raftmq.node.interfaces import StorageRefused
+    from raftmq.node.backup.file_format import is_backup
+    from raftmq.node.io_interfaces import StorageRefused
     from raftmq.node.storage.verify import verify as check
 
     if is_backup(directory):

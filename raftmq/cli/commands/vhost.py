@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.client.virtual_hosts import VirtualHostDescription
 
 app = typer.Typer(help="Manage AMQP virtual hosts.", no_args_is_help=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.cli import output
-from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, client_command
 
 
 @client_command

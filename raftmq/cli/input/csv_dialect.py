@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from raftmq.cli.input.line_splitter import RowError, shown
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 """The candidate delimiters, most likely first, with their names in messages."""

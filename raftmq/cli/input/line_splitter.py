@@ -13,7 +13,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 LINE_BYTES_MAX = 8 * 1024 * 1024
 """The maximum size of a line. It exceeds the largest record that any topic accepts."""

@@ -11,7 +11,7 @@ import typer
 
 from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of, encoding_of
-from raftmq.cli.times import When, when_option
+from raftmq.cli.time_options import When, when_option
 from raftmq.client import NewRecord
 
 FilesArgument = Annotated[

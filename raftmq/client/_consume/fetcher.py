@@ -13,13 +13,13 @@ from itertools import islice, repeat
 from typing import Literal
 
 from raftmq.client._net.connection import Load
-from raftmq.client._net.convert import checked, in_range
+from raftmq.client._net.protobuf_conversion import checked, in_range
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read, past_quotas
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.core.records.column_decoder import decode_columns
-from raftmq.core.records.entry import crc32c
+from raftmq.core.records.log_entry import crc32c
 from raftmq.errors import (
     CorruptBatch,
     DataLoss,

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Generic, NoReturn, Self, TypeVar
 
-from raftmq.client._net.callbacks import ThreadPerCallExecutor, in_thread
+from raftmq.client._net.callback_executor import ThreadPerCallExecutor, in_thread
 from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 import grpc.aio
 
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client.retry import RetryCheck, RetryPolicy, may_retry_read, may_retry_write
@@ -103,8 +103,8 @@ class ClusterImage:
         self.check_cluster(response.header.cluster_id)
         if response.metadata_version >= self.version:
             self.version = response.metadata_version
-            self.nodes = {n.node_id: convert.node(n) for n in response.nodes}
-            topics = {t.name: convert.topic(t) for t in response.topics}
+            self.nodes = {n.node_id: protobuf_conversion.node(n) for n in response.nodes}
+            topics = {t.name: protobuf_conversion.topic(t) for t in response.topics}
             self._forget_recreated(topics)
             self.topics = topics
         for topic in response.topics:
@@ -124,7 +124,7 @@ class ClusterImage:
         for p in old.partitions if (old := self.topics.pop(name, None)) else ():
             self._leaders.pop((name, p.partition), None)
         if topic is not None:
-            self.topics[name] = convert.topic(topic)
+            self.topics[name] = protobuf_conversion.topic(topic)
             for new in topic.partitions:
                 self.note_leader(name, new.partition, new.leader_node_id or None, new.leader_epoch)
 

@@ -35,7 +35,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
 
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import Load
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
@@ -565,7 +565,7 @@ class PartitionSender:
         began = self._loop.time()
         timeout_ms, left_ms = self._timeout_ms(batch, began), int((batch.deadline - began) * 1000)
         request = self._request(batch)
-        convert.set_duration(request.timeout, timeout_ms)
+        protobuf_conversion.set_duration(request.timeout, timeout_ms)
         load = Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None
         batch.attempts += 1
         try:
@@ -616,7 +616,7 @@ class PartitionSender:
             self._window.remove(batch)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
             latency_us = int((ended - batch.created) * 1_000_000)
-            batch.succeed(convert.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
+            batch.succeed(protobuf_conversion.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
         """Adjust the limit on in-flight batches to the latency of the last attempt, which took `seconds`.

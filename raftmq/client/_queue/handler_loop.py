@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, cast
 
-from raftmq.client._net.callbacks import ThreadedCallback, is_async
+from raftmq.client._net.callback_executor import ThreadedCallback, is_async
 from raftmq.client._net.event_loop import is_cancelled
-from raftmq.client._queue.settling import Results
+from raftmq.client._queue.acknowledgements import Results
 from raftmq.client.queue_message import QueueMessage
 
 _log = logging.getLogger("raftmq.queue")

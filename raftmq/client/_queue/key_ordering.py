@@ -22,9 +22,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
+from raftmq.client._queue.acknowledgements import SettleCallback, Settler, SettleResult
 from raftmq.client._queue.leases import Delivery
 from raftmq.client._queue.prefetch import IDLE_S
-from raftmq.client._queue.settling import SettleCallback, Settler, SettleResult
 from raftmq.client.queue_message import QueueMessage
 from raftmq.errors import LeaseExpired
 

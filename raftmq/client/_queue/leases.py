@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from raftmq.client._queue.settling import TOKENS_MAX, SettleKind, Settler, SettleResult
+from raftmq.client._queue.acknowledgements import TOKENS_MAX, SettleKind, Settler, SettleResult
 from raftmq.errors import RaftmqError
 
 _log = logging.getLogger("raftmq.queue")

@@ -19,8 +19,8 @@ from datetime import UTC, datetime
 from logging.handlers import QueueListener, RotatingFileHandler
 from pathlib import Path
 
-from raftmq.common.auth.callers import ANONYMOUS, Caller
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.principals import ANONYMOUS, Caller
+from raftmq.common.frozen_dataclass import frozen
 
 FILE = "audit.jsonl"
 FILE_BYTES = 16 * 1024 * 1024

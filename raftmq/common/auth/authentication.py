@@ -20,12 +20,12 @@ from typing import NoReturn, Protocol
 
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
-from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.jwt_tokens import TokenVerifier
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
+from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, NotReady, Unauthenticated
 
 REMEMBERED = 10_000

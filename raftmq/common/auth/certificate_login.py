@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from raftmq.common.auth.callers import AlternativeNameKind, certified_name
 from raftmq.common.auth.jwt_tokens import TOKEN_BYTES_MAX, USABLE, algorithms_of, claims_of
+from raftmq.common.auth.principals import AlternativeNameKind, certified_name
 from raftmq.common.tls.certificates import subject_names
 from raftmq.common.tls.pem import Pems, blocks
 from raftmq.errors import Unauthenticated

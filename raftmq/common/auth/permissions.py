@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 
-from raftmq.common.auth.callers import Caller, CallerKind
-from raftmq.common.auth.rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rule, Rules, is_own, rights
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rule, Rules, is_own, rights
+from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.virtual_hosts import VirtualHost
 
 NAME_CHARACTERS = 250

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 
-from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, BASIC_RESOURCES, Operation, Resource, Rule
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, ANY_NAME, BASIC_RESOURCES, Operation, Resource, Rule
 
 READ, WRITE, CREATE, ALTER, _, DESCRIBE = map(int, Operation)
 

@@ -20,7 +20,7 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import field
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 PASSWORD_CHARACTERS_MIN = 8
 MECHANISMS: Mapping[str, str] = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}

@@ -16,7 +16,7 @@ import hmac
 import struct
 from enum import IntEnum
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 PREFIX = "rmq1."
 BY_CERTIFICATE = "CERTIFICATE"

@@ -17,7 +17,7 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.pem import Pems
 
 LOOK_TIMEOUT_S = 2.0

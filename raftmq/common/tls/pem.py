@@ -9,7 +9,7 @@ import re
 import stat
 from pathlib import Path
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 FILE_BYTES_MAX = 1024 * 1024
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.consumer_groups.types import Assignor, ClassicMembers, Member, Position, TopicMetadata, TopicPartition
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import groups_pb2, storage_pb2

@@ -19,9 +19,9 @@ from dataclasses import replace
 
 from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.assignors import Assignment, assign
+from raftmq.core.consumer_groups.classic_subscriptions import subscribes
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
-from raftmq.core.consumer_groups.subscriptions import subscribes
 from raftmq.core.consumer_groups.types import (
     Assignor,
     ClassicMembers,

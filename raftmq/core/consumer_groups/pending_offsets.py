@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from raftmq.errors import FencedProducer, NotReady

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.exchanges.matching import Matcher
 from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeRecord
 from raftmq.core.metadata.immutable_maps import differences

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.callers import user_name_problem
-from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, EVERYONE, Resource, Rule, Rules, is_group_name
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, ANY_NAME, EVERYONE, Resource, Rule, Rules, is_group_name
+from raftmq.common.auth.principals import user_name_problem
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, PreconditionFailed
 
 if TYPE_CHECKING:

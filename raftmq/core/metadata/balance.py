@@ -22,7 +22,7 @@ from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord
 from raftmq.core.metadata.placement import Assignment

@@ -13,10 +13,10 @@ from dataclasses import field, replace
 from enum import IntEnum
 from typing import Any, get_args
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId
-from raftmq.common.protobuf import from_message, to_fields
-from raftmq.common.schema import Schema
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.common.settings_schema import Schema
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent

@@ -15,8 +15,8 @@ from enum import IntEnum
 from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftmq.common.auth.rules import is_own
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without

@@ -11,8 +11,8 @@ from enum import IntEnum
 from hashlib import blake2b
 from typing import Any
 
-from raftmq.common.auth.rules import Rules, all_rules, with_rules
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import Rules, all_rules, with_rules
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acls import RulesSet

@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
 from raftmq.core.metadata.balance import PlannedMove
+from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, moves_to_begin
 from raftmq.core.metadata.events import MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
-from raftmq.core.metadata.operations import MOVES_AT_ONCE, moves_to_begin
 from raftmq.core.metadata.placement import Assignment
 
 MOVE_MS = 600

@@ -19,9 +19,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import lcm
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
-from raftmq.core.metadata.hosts import host_of
+from raftmq.core.metadata.host_grouping import host_of
 from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership

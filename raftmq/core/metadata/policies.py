@@ -2,7 +2,7 @@
 
 A policy gives settings to all queues or exchanges of a virtual host whose names match its pattern. As in RabbitMQ, only
 the matching policy with the highest priority applies, together with one operator policy. ``policy_definitions`` has the
-keys of a definition, and ``policy_effects`` records what follows from them for each queue and exchange.
+keys of a definition, and ``policy_reconciliation`` records what follows from them for each queue and exchange.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.search_patterns import SearchPattern
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import policy_definitions as definitions
@@ -95,7 +95,7 @@ def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
 
 def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
     """Apply an event that sets or deletes a policy, and return the new metadata. The matching queues and exchanges are
-    updated by separate, later events (``policy_effects``).
+    updated by separate, later events (``policy_reconciliation``).
     """
     prefix, known = VirtualHost(event.vhost).prefix, image.policies.get(event.key)
     ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known)

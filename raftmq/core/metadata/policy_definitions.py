@@ -13,7 +13,7 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Any
 
-from raftmq.common.schema import AGE_MAX_MS
+from raftmq.common.settings_schema import AGE_MAX_MS
 from raftmq.common.virtual_hosts import sibling_name
 from raftmq.core.metadata.exchanges import ROUTING_KEY_BYTES_MAX
 from raftmq.core.metadata.validation import check_name

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.rules import is_own
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.exchanges import check_routing_key

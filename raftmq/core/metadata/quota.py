@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 

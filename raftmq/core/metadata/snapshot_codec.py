@@ -20,10 +20,10 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from raftmq.common.auth.rules import Rule, Rules, with_rules
+from raftmq.common.auth.acl_rules import Rule, Rules, with_rules
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
-from raftmq.common.protobuf import from_message, to_fields
-from raftmq.common.schema import Schema
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.common.settings_schema import Schema
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord

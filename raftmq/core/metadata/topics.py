@@ -14,10 +14,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
-from raftmq.common.auth.rules import is_own
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
-from raftmq.common.schema import Value
+from raftmq.common.settings_schema import Value
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.events import (
     Event,

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.immutable_maps import with_changes, without
-from raftmq.core.records.header_seals import Seals
+from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class SealsRequired:
     """From this time on, the headers that name a new record's sender or a dead letter's origin are trusted only if a
     node has signed them with an HMAC (a seal).
 
-    This event occurs once. See ``records.header_seals``.
+    This event occurs once. See ``records.header_signatures``.
     """
 
     since_ms: int

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TypeVar, cast
 
-from raftmq.common.auth.rules import is_own
+from raftmq.common.auth.acl_rules import is_own
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument

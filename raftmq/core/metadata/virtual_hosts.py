@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, NAME_BYTES_MAX, VirtualHost, prefix_of
 from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed

@@ -7,11 +7,11 @@ reaches the same one.
 
 from __future__ import annotations
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.common.protobuf import from_message, to_fields
-from raftmq.core.partition.message_ids import Window
-from raftmq.core.partition.queues.codec import command_from_proto, command_to_proto
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.queues.command_codec import command_from_proto, command_to_proto
 from raftmq.core.partition.queues.commands import (
     Configure,
     Drop,
@@ -46,10 +46,11 @@ RULES_VERSION = 6
 RESERVE_VERSION = 7
 """Queue commands that acknowledge messages in a transaction, or hide transaction markers and aborted records."""
 COMPACT_COMMAND_VERSION = 7
-"""The version of `CompactCommand`. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
+"""The version of `CompactCommand`. Leaders may propose it from cluster version ``metadata.feature_gates.COMPACTION``
+on."""
 SWEEP_VERSION = 8
 """Queue commands that sweep records, release them undelivered, grant them in runs or give them their own deadlines, and
-the group settings that came with these features. Allowed from ``metadata.features.SWEEPS`` on.
+the group settings that came with these features. Allowed from ``metadata.feature_gates.SWEEPS`` on.
 """
 TIMED_VERSION = 9
 """Queue commands that make a group record first delivery times. Allowed from ``features.FIRST_DELIVERIES`` on."""

@@ -13,7 +13,7 @@ As for every batch, the leader decides (``replica.leader.mirror``) and each repl
 
 from __future__ import annotations
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
 
 

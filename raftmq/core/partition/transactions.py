@@ -10,7 +10,7 @@ Readers stop at the *last stable offset*, where the first open transaction begin
 nothing that was read is ever retracted. It never falls, because a transaction begins at the end of the log and a marker
 can only advance it. The markers determine which batches were aborted, so all replicas skip the same ones.
 
-The state of each producer (``producers.ProducerState``) records whether it has an open transaction.
+The state of each producer (``producer_state.ProducerState``) records whether it has an open transaction.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Protocol
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset, ProducerId
-from raftmq.common.protobuf import from_message, to_fields
-from raftmq.core.partition.producers import ProducerState
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.partition.producer_state import ProducerState
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2

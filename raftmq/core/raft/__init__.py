@@ -9,8 +9,8 @@ values. A whole cluster can therefore run in one process from one seed, and ever
               v                                                        ^
     +-- RaftNode (node.py) --------------------------------------------|------------------------------+
     |     checks each message, and changes roles                       |                              |
-    |                                                                Core (core.py): term, vote,      |
-    |     follower.py    voting.py      leader.py    <-- roles -->   log terms, commit, configuration |
+    |                                                                Core (replica_state.py): term,   |
+    |     follower.py    voting.py      leader.py    <-- roles -->   vote, log terms, commit, members |
     |                                       |                          |                              |
     |                                   progress.py                  log_terms.py   membership.py     |
     +-------------------------------------------------------------------------------------------------+

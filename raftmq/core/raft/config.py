@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 
 @frozen

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import ClassVar
 
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
-from raftmq.core.raft.core import Core, Handlers, RoleBehaviour
 from raftmq.core.raft.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, InstallSnapshot, TimeoutNow
+from raftmq.core.raft.replica_state import Core, Handlers, RoleBehaviour
 from raftmq.core.raft.types import Entry, Role
 
 

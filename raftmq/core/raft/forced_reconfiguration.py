@@ -33,9 +33,9 @@ happen.
 from __future__ import annotations
 
 from raftmq.common.ids import ReplicaId, Term, Tick
-from raftmq.core.raft.core import Core
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.leader import Leader
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import Membership
 
 ERA = 1 << 20

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import deque
 from typing import ClassVar
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ReplicaId, Tick
-from raftmq.core.raft.core import LONG_AGO, Core, Handlers, RoleBehaviour
 from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommitted, TransferRefused
 from raftmq.core.raft.membership import first_step, leave, quorum_value
 from raftmq.core.raft.messages import AppendReply, HeartbeatReply, ReadGrant, TimeoutNow
 from raftmq.core.raft.progress import ProgressTracker
+from raftmq.core.raft.replica_state import LONG_AGO, Core, Handlers, RoleBehaviour
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier
 
 

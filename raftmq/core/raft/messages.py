@@ -15,7 +15,7 @@ be lost, delayed, duplicated and reordered.
 
 from __future__ import annotations
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ReplicaId, Term
 from raftmq.core.raft.types import Entry, HardState, Role, SnapshotMeta
 

@@ -25,7 +25,6 @@ from random import Random
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 from raftmq.core.raft import voting
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import Core
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.follower import Follower, snapshot_reply
 from raftmq.core.raft.forced_reconfiguration import ForcedReconfiguration
@@ -44,6 +43,7 @@ from raftmq.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import Entry, EntryKind, InitialState, Membership, RaftStatus, Role, SnapshotMeta
 from raftmq.core.raft.voting import Candidate, PreCandidate
 

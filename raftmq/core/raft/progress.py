@@ -30,8 +30,8 @@ from enum import Enum
 
 from raftmq.common.ids import LogIndex, ReplicaId, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import Core
 from raftmq.core.raft.messages import AppendEntries, AppendOrder, Heartbeat, InstallSnapshot
+from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import Entry, PeerStatus, SnapshotMeta
 
 

@@ -6,7 +6,7 @@ from dataclasses import field
 from enum import Enum, IntEnum
 from functools import lru_cache
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 
 

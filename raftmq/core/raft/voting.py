@@ -13,9 +13,9 @@ from __future__ import annotations
 from typing import ClassVar
 
 from raftmq.common.ids import ReplicaId, Term, Tick
-from raftmq.core.raft.core import Core, Handlers, RoleBehaviour
 from raftmq.core.raft.membership import VoteResult, vote_result
 from raftmq.core.raft.messages import AppendEntries, Heartbeat, InstallSnapshot, Message, RequestVote, VoteReply
+from raftmq.core.raft.replica_state import Core, Handlers, RoleBehaviour
 from raftmq.core.raft.types import Role
 
 

@@ -22,12 +22,12 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import PartitionId, ProducerId
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.compression import RAW_SIZE_MAX as RAW_SIZE_MAX
 from raftmq.core.records.compression import ZSTD_LEVEL, check_frame, compress, inflate
-from raftmq.core.records.entry import crc32c
+from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.protobuf_wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from raftmq.core.records.protobuf_wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
 from raftmq.core.records.protobuf_wire import RECORD_HEADERS_MAX as RECORD_HEADERS_MAX
@@ -43,9 +43,9 @@ VERDICTS_VERSION = 2
 TRANSACTION_VERSION = 3
 """The version of a transactional batch and of a transaction marker."""
 RECORD_IDS_VERSION = 4
-"""The version of a batch with an id for each record. The ids follow its header too (``records.record_ids``)."""
+"""The version of a batch with an id for each record. The ids follow its header too (``records.deduplication_ids``)."""
 MIRRORED_VERSION = 5
-"""The version of a batch that keeps the offsets of another cluster, and may have gaps (``records.mirrored``)."""
+"""The version of a batch that keeps the offsets of another cluster, and may have gaps (``records.mirrored_batch``)."""
 _APPENDIX_TAG = b"\xa2\x06"
 """The tag of the length-delimited field 100, which holds what follows a header."""
 
@@ -208,7 +208,7 @@ def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[type
     CorruptBatch, or Unimplemented for an unsupported codec.
     """
     if header.codec == types_pb2.CODEC_KAFKA:
-        found = kafka.record_set(payload, header.count, keeps_nulls=header.keeps_nulls)
+        found = kafka_batch.record_set(payload, header.count, keeps_nulls=header.keeps_nulls)
         return found, found.SerializeToString()
     if header.codec != types_pb2.CODEC_UNSPECIFIED:
         payload = inflate(header.codec, payload, header.raw_size)
@@ -235,7 +235,7 @@ def check_batch(
     """
     header, payload = batch.header, batch.records
     path = f"{field}.header"
-    size = kafka.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
+    size = kafka_batch.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
     if size > max_batch_bytes:
         raise MessageTooLarge(f"the batch has {size} bytes, but the limit is {max_batch_bytes}", field=field)
     count = header.count
@@ -311,7 +311,7 @@ def transaction_end(
     The producer is in `epoch` from then on. `coordinator` is the term in which the coordinator ended the transaction.
     `number` identifies an end that keeps the epoch, from cluster version 11 on, and is stored in place of the sequence.
     """
-    payload = kafka.control_payload(producer_id, epoch, coordinator, wall_ms, commit=commit)
+    payload = kafka_batch.control_payload(producer_id, epoch, coordinator, wall_ms, commit=commit)
     crc = crc32c(payload)
     header = types_pb2.BatchHeader(
         count=1,
@@ -495,7 +495,7 @@ def _check_content(header: types_pb2.BatchHeader, payload: bytes, field: str) ->
     can parse: one of them in the log would stop every reader of the partition.
     """
     if header.codec == types_pb2.CODEC_KAFKA:
-        kafka.check_payload(header, payload, field)
+        kafka_batch.check_payload(header, payload, field)
         return
     if header.codec != types_pb2.CODEC_UNSPECIFIED:
         check_frame(header.codec, payload, header.raw_size, field)

@@ -15,7 +15,7 @@ from itertools import islice, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import open_record_set
 from raftmq.errors import KeyRequired
 from raftmq.internal.v1 import columns_pb2
@@ -81,7 +81,7 @@ def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | No
     or Unimplemented for an unsupported codec.
     """
     if header.codec == types_pb2.CODEC_KAFKA:
-        return kafka.first_without_key(payload, header.count)
+        return kafka_batch.first_without_key(payload, header.count)
     record_set, raw = open_record_set(header, payload)
     if len(columns_pb2.RecordColumns.FromString(raw).records.key) == header.count:
         return None

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftmq.common.ids import LogIndex, Offset, WallMs
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 
 
 class StateKind(IntEnum):

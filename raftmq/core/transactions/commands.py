@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly

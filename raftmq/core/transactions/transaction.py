@@ -19,7 +19,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import NamedTuple
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed, TransactionAborted

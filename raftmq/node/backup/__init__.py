@@ -1,18 +1,18 @@
 """Backups of a running cluster, and new clusters restored from backups.
 
-``files``                 the file formats: one file per partition, the metadata log, and a manifest
+``file_format``           the file formats: one file per partition, the metadata log, and a manifest
 ``job``                   reads the data from a running cluster, checks it and writes the backup
-``transaction_order``     orders the steps of a transactional producer across all logs (no I/O)
+``transaction_progress``  orders the steps of a transactional producer across all logs (no I/O)
 ``consistent_cut``        finds the index in each log at which all transactions are complete (no I/O)
-``offline``               reads the data from the disk of one stopped node instead
+``offline_reader``        reads the data from the disk of one stopped node instead
 ``backup_reader``         reads a backup and checks that it is complete
 ``restore_plan``          derives the new cluster's metadata from the old cluster's (no I/O)
 ``transaction_outcomes``  decides which of the transactions that are open in a backup are committed
-``restore_entries``       ends open transactions and removes group members in the restored logs
-``restoring``             writes data directories for the nodes of the new cluster, while they are stopped
+``restore_log_fixups``    ends open transactions and removes group members in the restored logs
+``restore_writer``        writes data directories for the nodes of the new cluster, while they are stopped
 
-    running cluster ── raftmq.v1.Backup ───> job ────> files ──> contents ──> restoring ──> data directories
-                                                                 restore_plan ──┘
+    running cluster ── raftmq.v1.Backup ───> job ──> files ──> backup_reader ──> restore_writer ──> data directories
+                                                               restore_plan ────────┘
 
 **Order and consistency.** First the backup reads the states of all partitions within a short time: the end of the log,
 producers, message ids, queues. Then it copies each log up to the end recorded in the state. This may take long, but log

@@ -8,16 +8,16 @@ from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
-from raftmq.core.metadata.machine import MetadataMachine
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
+from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.core.state_machine_factory import LogMachine, new_machine
-from raftmq.node.backup.files import (
+from raftmq.node.backup.file_format import (
     DamagedBackup,
     FileEntry,
     Manifest,
@@ -26,7 +26,7 @@ from raftmq.node.backup.files import (
     read_manifest,
     read_parts,
 )
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,

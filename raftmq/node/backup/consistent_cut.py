@@ -4,7 +4,8 @@ A backup reads the states of partitions and coordinators at different moments, w
 state can show a commit whose records another state lacks. A state cannot be rolled back, but it can be rolled forward:
 the backup reads the *tail* of each log, the entries after its state, and keeps as much of it as these rules require.
 
-1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``transaction_order``).
+1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see
+   ``transaction_progress``).
 2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
    markers that made them readable. A chain of transactional programs therefore still processes each record once.
 3. If the cut contains an entry that marks dead letters as copied, it contains the copies.
@@ -41,18 +42,18 @@ from operator import itemgetter
 
 from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.core.consumer_groups import commands as group_commands
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition import commands as partition_commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import QueueCommand, Reserve, Routed
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import TRANSACTION_VERSION
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.state_machine_factory import LogMachine
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
-from raftmq.node.backup.transaction_order import (
+from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
     Position,

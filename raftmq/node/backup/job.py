@@ -26,16 +26,16 @@ from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, N
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
-from raftmq.core.records.entry import CorruptEntry, chain_follows
+from raftmq.core.records.log_entry import CorruptEntry, chain_follows
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.backup import files
+from raftmq.node.backup import file_format
 from raftmq.node.backup.backup_reader import NOT_THERE, MetadataLog, read_state
 from raftmq.node.backup.consistent_cut import ConsistentCut, Tail
-from raftmq.node.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
-from raftmq.node.backup.offline import DiskSource
-from raftmq.node.interfaces import (
+from raftmq.node.backup.file_format import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
+from raftmq.node.backup.offline_reader import DiskSource
+from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
@@ -43,8 +43,8 @@ from raftmq.node.interfaces import (
     SnapshotSegment,
     SnapshotState,
 )
+from raftmq.node.replica.snapshots.capture import StateRow, digest
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
-from raftmq.node.replica.snapshots.outgoing import StateRow, digest
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part
 from raftmq.version import __version__
@@ -147,7 +147,7 @@ class BackupJob:
         Raises NoBackup if the directory is not empty, and RaftmqError or OSError. After an error the directory holds no
         valid backup, and readers refuse it.
         """
-        files.begin(self.directory)
+        file_format.begin(self.directory)
         began_ms = self.now_ms()
         metadata = PartFile(self.directory, CONTROLLER_GROUP)
         metadata = await self._read_metadata(metadata)
@@ -179,7 +179,7 @@ class BackupJob:
             tails=self._finish_tails(wanted),
             has_metadata_snapshot=self._metadata.snapshot is not None,
         )
-        files.end(self.directory, manifest)
+        file_format.end(self.directory, manifest)
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
@@ -242,7 +242,7 @@ class BackupJob:
                 missing.append(MissingPartition(group, one.topic.name, one.partition.partition, problem))
             if group not in image.groups or one.entry is None:
                 one.entry = None
-                files.discard(self.directory, group)
+                file_format.discard(self.directory, group)
         return tuple(sorted(missing, key=lambda partition: partition.group))
 
     # -- partitions --------------------------------------------------------------------------------------------------
@@ -465,7 +465,7 @@ class BackupJob:
             if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
                 kept.append(one.tail_file.finish(one.topic.name, one.partition.partition, one.tail.cut))
             else:
-                files.discard(self.directory, one.partition.group, is_tail=True)
+                file_format.discard(self.directory, one.partition.group, is_tail=True)
         return tuple(kept)
 
     # -- reading -----------------------------------------------------------------------------------------------------

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field, replace
 from hashlib import blake2b
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
 from raftmq.core.metadata.events import Event, OperationKind
-from raftmq.core.metadata.features import CLUSTER_VERSION, PROCESSES
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, PROCESSES
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.placement import Candidate, place
 from raftmq.core.raft.membership import majority
@@ -32,7 +32,7 @@ one cluster together."""
 SKIPPED_IDS_MIN, SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX = 2**20, 100, 2**30
 """The producer ids that a restore skips. The old cluster went on allocating ids after the backup, and a client that
 outlives the restore may still use one. If a new producer got the same id, the batches of one would be taken for
-duplicates of the other's, and dropped. ``common.auth.producer_ids`` assumes the same rate."""
+duplicates of the other's, and dropped. ``common.auth.producer_id_ownership`` assumes the same rate."""
 
 
 @frozen

@@ -22,20 +22,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import PartitionId, ProducerId
 from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
-from raftmq.core.partition.producers import EXPIRY_MS
+from raftmq.core.partition.producer_state import EXPIRY_MS
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, TRANSACTION_VERSION, partition_for_key
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.transactions import commands
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, read_machine
-from raftmq.node.backup.transaction_order import (
+from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
     Position,

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 from random import Random
 
-from raftmq.node.broker.access import AccessService
 from raftmq.node.broker.admin import AdminService
+from raftmq.node.broker.auth_service import AccessService
 from raftmq.node.broker.broker_service import BrokerService, ServerFacts
+from raftmq.node.broker.cluster_operations import BackupService, OperationService
 from raftmq.node.broker.cluster_service import ClusterService, NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.connections import ConnectionService
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
-from raftmq.node.broker.dispatch.methods import MethodHandler, StreamHandler
+from raftmq.node.broker.dispatch.method_table import MethodHandler, StreamHandler
 from raftmq.node.broker.dispatch.routing import Forwarder
 from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, RoutingCounts
 from raftmq.node.broker.group_admin import GroupAdminService
@@ -29,26 +30,25 @@ from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.record_search import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
-from raftmq.node.broker.operations import BackupService, OperationService
 from raftmq.node.broker.plans.service import PlanService
 from raftmq.node.broker.policies import PolicyMethods
 from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.queues.move_back import MoveBackMethod
 from raftmq.node.broker.queues.receive import ReceiveMethod
+from raftmq.node.broker.queues.redrive_to_source import MoveBackMethod
 from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.node.broker.queues.worker_stream import serve_work
 from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.broker.virtual_hosts import VirtualHostMethods
-from raftmq.node.controller.operation_driver import Operations
 from raftmq.node.controller.policy_rollout import PolicyRollout
+from raftmq.node.controller.reassignment_driver import Operations
 from raftmq.node.controller.recovery import Recovery
-from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.interfaces import Clock, Store
+from raftmq.node.io_interfaces import Clock, Store
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 

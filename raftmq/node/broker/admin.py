@@ -11,14 +11,14 @@ from dataclasses import asdict
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.features import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
+from raftmq.core.metadata.cross_protocol_queues import keeps_topic
+from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
-from raftmq.core.metadata.shared_queues import keeps_topic
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_of

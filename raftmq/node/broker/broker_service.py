@@ -8,12 +8,12 @@ from functools import partial
 from heapq import nsmallest
 from typing import Any, Self
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, Offset, ProducerId
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.core.metadata.nodes import PRODUCER_ID_BLOCK
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.producers import ProducerState
+from raftmq.core.partition.producer_state import ProducerState
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
@@ -21,13 +21,13 @@ from raftmq.node.broker.deduplication import ProduceOnce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, StreamHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, StreamHandler, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView
 from raftmq.node.broker.produce import ProduceMethod, produce_stream
-from raftmq.node.interfaces import Clock
-from raftmq.node.replica.reading import Visibility
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.partition_reader import Visibility
 from raftmq.v1 import broker_pb2
 from raftmq.version import __version__
 

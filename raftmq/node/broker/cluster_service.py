@@ -13,19 +13,19 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from raftmq.common.auth.rules import rule_to_proto
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import rule_to_proto
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Tick
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.core.metadata.image import MetadataImage, NodeRecord
 from raftmq.core.raft.types import Role
 from raftmq.errors import InvalidArgument, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
-from raftmq.node.interfaces import DiskLevel, StorageError, Store
+from raftmq.node.io_interfaces import DiskLevel, StorageError, Store
 from raftmq.node.replica.leader.backpressure import Backpressure, Full
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2

@@ -13,19 +13,19 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import structlog
 
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
-from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument, NotFound
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ClientActivity, ConsumerState
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import paging
-from raftmq.node.broker.monitoring.queue_names import queue_name
+from raftmq.node.broker.monitoring.protocol_queue_names import queue_name
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.scatter_gather import AllNodes
 from raftmq.v1.connections_pb2 import (

@@ -14,15 +14,15 @@ from collections.abc import Sequence
 from copy import deepcopy
 
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.partition.message_ids import DEFAULT_WINDOW
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.errors import InvalidArgument, UnexpectedOffset
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import FanOut, Responders, SubRequest
+from raftmq.node.broker.dispatch.method_table import FanOut, Responders, SubRequest
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PRODUCE, TIMEOUT_MAX_MS, ProduceMethod
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.v1 import broker_pb2
 
 

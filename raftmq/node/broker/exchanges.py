@@ -15,13 +15,13 @@ from functools import partial
 from typing import TypeVar
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import NODE
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.core.exchanges import Route, Step
 from raftmq.core.metadata import exchanges as decisions
 from raftmq.core.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
-from raftmq.core.metadata.features import AMQP, SQS
+from raftmq.core.metadata.feature_gates import AMQP, SQS
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_NAME_BYTES_MAX,
@@ -46,7 +46,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_named
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import Offset
 from raftmq.core.partition.transactions import is_marker
 from raftmq.core.records.batch import (
@@ -28,12 +28,12 @@ from raftmq.core.records.batch import (
 from raftmq.errors import CorruptBatch, DataLoss, InvalidArgument, NoLeader, NotLeader, Outcome, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import Responders, Target
+from raftmq.node.broker.dispatch.method_table import Responders, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms
-from raftmq.node.broker.dispatch.streams import Credit, Stream
+from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.interfaces import BatchRow
-from raftmq.node.replica.reading import Visibility
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.partition_reader import Visibility
 from raftmq.v1 import broker_pb2, types_pb2
 
 MAX_BYTES_DEFAULT = 1024 * 1024

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from raftmq.common.auth.callers import NODE
-from raftmq.common.frozen import frozen
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.auth.principals import NODE
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId
-from raftmq.common.timers import next_turn
 from raftmq.core.consumer_groups.classic_assignments import assignments_of
 from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_to_proto
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
-from raftmq.core.metadata.features import OFFSETS_LEFT
+from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.errors import GroupNotEmpty, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.node.broker import groups
@@ -21,12 +21,12 @@ from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, timestamp_ms
 from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.interfaces import Clock
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.io_interfaces import Clock
 from raftmq.v1 import broker_pb2, groups_pb2
 
 ASK_WITHIN_MS = 3_000

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.rules import is_group_name
+from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
-from raftmq.core.metadata.features import REWIND
+from raftmq.core.metadata.feature_gates import REWIND
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.metadata.validation import BROKER_NAME
 from raftmq.core.records.batch import partition_for_key
@@ -31,10 +31,10 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.coordinator.coordinator import Coordinator, MemberHeartbeat
+from raftmq.node.coordinator.group_coordinator import Coordinator, MemberHeartbeat
 from raftmq.v1 import groups_pb2
 
 GROUP_NAMES = "must have 1 to 249 visible characters or spaces, and must not contain '*'"

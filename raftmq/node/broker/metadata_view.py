@@ -10,11 +10,11 @@ from typing import Any, NoReturn, Protocol
 
 from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.features import raised_to
+from raftmq.core.metadata.cross_protocol_queues import limiting_groups
+from raftmq.core.metadata.feature_gates import raised_to
 from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
-from raftmq.core.metadata.shared_queues import limiting_groups
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import DEFAULT_WINDOW
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
@@ -27,13 +27,13 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
-from raftmq.node.broker.routing import Routing
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Responders
+from raftmq.node.broker.exchange_routing import Routing
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 

@@ -13,24 +13,24 @@ from typing import Any
 from raftmq.common import grpc_status
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId, Tick
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.metadata.mirrors import promote_topic
+from raftmq.core.metadata.mirror_promotion import promote_topic
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import Seek
-from raftmq.core.records.mirrored import check_mirrored
+from raftmq.core.records.mirrored_batch import check_mirrored
 from raftmq.errors import MirrorFenced, NoLeader, PreconditionFailed, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import Acks, AppendRequest, TopicLimits
 from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.local_partitions import Propose
 from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.reading import complete_future, led, until_serving
+from raftmq.node.replica.partition_reader import complete_future, led, until_serving
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import mirrors_pb2
 

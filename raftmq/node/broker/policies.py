@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.common.protobuf import from_message
+from raftmq.common.protobuf_conversion import from_message
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import features, policies
+from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.proposal_batching import Decide
@@ -28,7 +28,10 @@ class PolicyMethods:
             "Admin.DeletePolicy": by_controller(self.delete_policy, name="policy"),
         }
         return {
-            **{name: self._view.understood(one, features.POLICIES, lambda _: True) for name, one in changes.items()},
+            **{
+                name: self._view.understood(one, feature_gates.POLICIES, lambda _: True)
+                for name, one in changes.items()
+            },
             "Admin.ListPolicies": MethodHandler(self.list_policies, reads=True),
         }
 

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from random import Random
 
-from raftmq.common.auth.callers import NODE
-from raftmq.common.frozen import frozen
-from raftmq.core.metadata.features import TRANSACTIONS
+from raftmq.common.auth.principals import NODE
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import (
     DataLoss,
     NotFound,
@@ -33,7 +33,7 @@ from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest
 from raftmq.node.broker.fetch import FETCH, limits, max_wait_ms
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView

@@ -29,9 +29,9 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, PartitionId
-from raftmq.common.wakeup import Wakeup
+from raftmq.common.wakeup_event import Wakeup
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.features import KAFKA_SEQUENCES, RECORD_IDS
+from raftmq.core.metadata.feature_gates import KAFKA_SEQUENCES, RECORD_IDS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_BYTES,
@@ -47,15 +47,15 @@ from raftmq.core.records.batch import (
     plain_records,
 )
 from raftmq.core.records.column_decoder import check_keys
-from raftmq.core.records.record_ids import check_record_ids, named_batch
+from raftmq.core.records.deduplication_ids import check_record_ids, named_batch
 from raftmq.errors import InvalidArgument, NotReady, OutOfOrderSequence, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
-from raftmq.node.broker.dispatch.methods import FanOut, Respond, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
-from raftmq.node.broker.dispatch.streams import Stream
+from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
 from raftmq.node.net.interceptor import told
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, TopicLimits

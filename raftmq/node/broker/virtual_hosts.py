@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata import virtual_hosts
-from raftmq.core.metadata.features import VIRTUAL_HOSTS
+from raftmq.core.metadata.feature_gates import VIRTUAL_HOSTS
 from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import admin_pb2
 

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 
 from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable, plan_balance
+from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
-from raftmq.core.metadata.hosts import on_same_host
+from raftmq.core.metadata.host_grouping import on_same_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
-from raftmq.core.metadata.operations import MOVES_AT_ONCE
 from raftmq.node.controller.load_meter import LoadMeter
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 

@@ -33,13 +33,13 @@ from typing import Any, TypeVar
 import structlog
 from google.protobuf.message import DecodeError
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
+from raftmq.node.io_interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
 
 FORMATION_KEY = "formation"
 """The key under which the formation is stored in the ``node`` column family."""

@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, Term, Tick
-from raftmq.common.timers import next_turn
 from raftmq.config import NodeConfig
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import Event, NodeRegistered
-from raftmq.core.metadata.features import CLUSTER_VERSION, Hold
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, Hold
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.placement import Transfer, plan_transfers, plan_voters
 from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
-from raftmq.node.interfaces import Clock, DiskLevel, Forward
+from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
 from raftmq.node.replica import membership
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.local_partitions import LocalPartitions
@@ -375,9 +375,9 @@ class Upgrade:
         that allows a downgrade. Call this regularly on every node, not only on the leader.
         """
         self._now = now
-        if self._controller.image.cluster_version >= features.CLUSTER_VERSION and not self._next:
+        if self._controller.image.cluster_version >= feature_gates.CLUSTER_VERSION and not self._next:
             return
-        rising = features.common(self._controller.image, self._controller.members())
+        rising = feature_gates.common(self._controller.image, self._controller.members())
         if rising != self._next:
             self._next, self._since = rising, now
             if (hold := self.hold()) is not None:
@@ -390,7 +390,7 @@ class Upgrade:
         image, beats = self._controller.image, self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
         windows[self._controller.node_id] = beats.downgrade_window_ms
-        return features.hold(image, self._controller.members(), windows, self._now - self._since)
+        return feature_gates.hold(image, self._controller.members(), windows, self._now - self._since)
 
     async def rise(self, timeout_ms: int) -> None:
         """Raise the cluster version once the downgrade window has passed.
@@ -398,8 +398,8 @@ class Upgrade:
         This works only on the controller leader, and raises the errors of ``decide``.
         """
         image = self._controller.image
-        is_newest = image.cluster_version >= features.CLUSTER_VERSION
-        version = 0 if is_newest else features.common(image, self._controller.members())
+        is_newest = image.cluster_version >= feature_gates.CLUSTER_VERSION
+        version = 0 if is_newest else feature_gates.common(image, self._controller.members())
         if version and self.hold() is None:
             await self.finish(version, timeout_ms)
 
@@ -412,7 +412,7 @@ class Upgrade:
         """
 
         def raised(image: MetadataImage) -> list[Event]:
-            return features.raised_to(version, image, self._controller.members())
+            return feature_gates.raised_to(version, image, self._controller.members())
 
         if validate_only:
             self._controller.preview(raised)

@@ -18,12 +18,12 @@ from functools import partial, reduce
 import structlog
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import ClusterConfig
-from raftmq.core.metadata import events, features, nodes, policy_effects, shared_queues, topics
+from raftmq.core.metadata import cross_protocol_queues, events, feature_gates, nodes, policy_reconciliation, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
 from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
 from raftmq.core.records.state_machine import TopicKind
@@ -44,8 +44,8 @@ from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerI
 from raftmq.node.controller.proposal_batching import Decide, Decisions, too_late
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
-from raftmq.node.interfaces import Forward
-from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.io_interfaces import Forward
+from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.replica import Replica
@@ -194,7 +194,7 @@ class Controller:
 
         def create(image: MetadataImage) -> Sequence[Event]:
             created = topics.create_topic(image, spec, self._policy, self._unreachable(image))
-            return shared_queues.resume_redrive_policies(image, created, spec.name)
+            return cross_protocol_queues.resume_redrive_policies(image, created, spec.name)
 
         partitions = spec.partitions or self._policy.partitions
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
@@ -293,9 +293,9 @@ class Controller:
         The list begins with any events that `decided` requires, and ends with the changes that policies make in
         response.
         """
-        permitted = features.allowed(image, self.members(), decided)
+        permitted = feature_gates.allowed(image, self.members(), decided)
         after = reduce(MetadataImage.replay, permitted, image)
-        effects = policy_effects.following(image, after, decided)
+        effects = policy_reconciliation.following(image, after, decided)
         return [*permitted, *effects], reduce(MetadataImage.replay, effects, after)
 
     def members(self) -> list[ReplicaId]:
@@ -303,9 +303,9 @@ class Controller:
         group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         return [] if group is None else sorted(group.node.membership.all)
 
-    def version_standing(self) -> features.VersionStatus:
+    def version_standing(self) -> feature_gates.VersionStatus:
         """Return the cluster version, and what keeps it from being raised, as far as this node knows."""
-        return features.standing(self.image, self.members())
+        return feature_gates.standing(self.image, self.members())
 
     def _is_led(self, group: GroupId) -> bool:
         """Return whether a partition no longer needs waiting for: it has a leader that has announced its in-sync
@@ -328,7 +328,7 @@ class Controller:
             ) from None
 
     async def delete_topic(self, name: str, timeout_ms: int, protocol: str = "") -> None:
-        await self.decide(lambda image: shared_queues.delete_topic(image, name, protocol), timeout_ms)
+        await self.decide(lambda image: cross_protocol_queues.delete_topic(image, name, protocol), timeout_ms)
 
     # -- peer methods, which the leader handles ----------------------------------------------------------------------
 
@@ -400,7 +400,11 @@ class Controller:
         Raises the errors of ``decide``.
         """
         image = self.image
-        if self._config.tls is not None and image.cluster_version >= features.SEALS and not image.users.seals_since_ms:
+        if (
+            self._config.tls is not None
+            and image.cluster_version >= feature_gates.SEALS
+            and not image.users.seals_since_ms
+        ):
             secret = secrets.token_bytes(SECRET_BYTES)
             await self.decide(lambda image: require_seals(image, secret, now_ms), timeout_ms)
 

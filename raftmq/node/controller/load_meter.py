@@ -13,8 +13,8 @@ from raftmq.core.metadata.balance import Measurements
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Clock, DiskLevel, Forward
-from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
+from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)

@@ -22,12 +22,12 @@ from typing import TypeGuard
 
 import structlog
 
+from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import NodeId, ReplicaId
-from raftmq.common.timers import next_turn
 from raftmq.config import Address as HostPort
 from raftmq.config import NodeConfig
+from raftmq.core.metadata.cluster_operations import check_address
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.operations import check_address
 from raftmq.errors import InvalidArgument
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import Identify, ask_all

@@ -21,7 +21,7 @@ from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.immutable_maps import changed_keys
 from raftmq.core.metadata.policies import RankedPolicies, compiled
-from raftmq.core.metadata.policy_effects import updates
+from raftmq.core.metadata.policy_reconciliation import updates
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.controller import Controller
 

@@ -23,7 +23,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
 from raftmq.core.metadata import events
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftmq.core.metadata import queue_groups
+from raftmq.core.metadata.cross_protocol_queues import resume_redrive_policies
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
-from raftmq.core.metadata.shared_queues import resume_redrive_policies
 from raftmq.errors import DeadlineExceeded, Outcome, UnknownQueueGroup
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QueueSettings

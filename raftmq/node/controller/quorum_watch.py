@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import structlog
 
+from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
-from raftmq.common.timers import next_turn
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.membership import SILENT_AFTER_MS, missing
 

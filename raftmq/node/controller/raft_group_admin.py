@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.errors import NoLeader
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Clock, Forward
-from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.io_interfaces import Clock, Forward
+from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica import membership
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import Configuration

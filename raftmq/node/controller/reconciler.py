@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
-from raftmq.core.metadata.features import COMPACTED_END
+from raftmq.core.metadata.feature_gates import COMPACTED_END
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import touched
-from raftmq.core.partition.message_ids import Window
+from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.replica.compaction.policy import Compaction

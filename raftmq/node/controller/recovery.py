@@ -3,8 +3,8 @@
     survey ──> plan ──(an operator confirms this exact plan)──> survey ──> the same plan? ──> metadata, then partitions
 
 Each group is recovered in the two steps of ``raft/forced_reconfiguration.py``. Between the metadata and the partitions,
-the lost disks are marked as abandoned (*given up*) in the metadata (``metadata/operations.py``). If a recovery is
-interrupted, the remaining groups stay without a leader, and the next plan includes them.
+the lost disks are marked as abandoned (*given up*) in the metadata (``metadata/cluster_operations.py``). If a recovery
+is interrupted, the remaining groups stay without a leader, and the next plan includes them.
 
 **A node that is only unreachable must not be treated as lost**, or a group's log would diverge. No node can know for
 certain that a disk is lost. So an operator who confirms a plan also confirms that its disks are gone, and the plan is
@@ -23,21 +23,21 @@ from typing import Any
 
 import structlog
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.metadata.cluster_operations import give_up, is_given_up
 from raftmq.core.metadata.image import taken
-from raftmq.core.metadata.operations import give_up, is_given_up
 from raftmq.core.raft.forced_reconfiguration import next_era
 from raftmq.core.raft.membership import halves, majority
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
 from raftmq.node.controller.controller import Controller
-from raftmq.node.interfaces import Clock, Forward, PeerInfo
-from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
+from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.recovery import SurvivingReplica, held
 

@@ -28,11 +28,11 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.controller.controller import Controller
-from raftmq.node.interfaces import Forward
-from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.io_interfaces import Forward
+from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.replica import Replica
 

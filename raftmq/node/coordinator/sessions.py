@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from raftmq.common.ids import LogIndex, Term, Tick
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 
 GRACE_MS = 5_000
 """The extra session time that a new coordinator gives each member. It is longer than a partitioned leader takes to step

@@ -21,18 +21,18 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from raftmq.common.auth.producer_ids import NUMBER_BITS
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.auth.producer_id_ownership import NUMBER_BITS
 from raftmq.common.ids import GroupId, ProducerId, Tick
-from raftmq.common.timers import next_turn
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.commands import Change
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, End, State, Transaction, expect_user
 from raftmq.errors import NotReady, RaftmqError, UnknownTransaction
-from raftmq.node.coordinator.proposals import COMMAND_TIMEOUT_MS, Proposals
-from raftmq.node.coordinator.transaction_ends import TransactionEnds
-from raftmq.node.interfaces import Clock
+from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
+from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from raftmq.common.tls.node import ListenerSecurity
+from raftmq.common.tls.node_credentials import ListenerSecurity
 from raftmq.common.tls.server import ServerTls
 from raftmq.node.net.tls_sniffing import PlainTextClients, SharedPort
 

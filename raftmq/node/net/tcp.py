@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from raftmq.config import is_wildcard
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
+from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 
 
 class PortListener:

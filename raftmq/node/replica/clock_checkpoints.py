@@ -17,11 +17,11 @@ timer here: it only frees memory, and an idle log adds neither.
 
 from __future__ import annotations
 
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.state_machine_factory import AnyMachine
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 import structlog
 
-from raftmq.node.interfaces import StorageError, StorageExhausted
+from raftmq.node.io_interfaces import StorageError, StorageExhausted
 
 LOOK_EVERY_S = 5.0
 QUIET_LOOKS = 3

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from raftmq.common.ids import GroupId, NodeId, Offset, ProducerId, QueueId, ReplicaId, Term, Tick
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.producers import knows_end
+from raftmq.core.partition.producer_state import knows_end
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import Role
 from raftmq.core.records.batch import PlainRecords
@@ -23,7 +23,7 @@ from raftmq.errors import (
     RaftmqError,
     StorageFull,
 )
-from raftmq.node.interfaces import Clock, DiskLevel
+from raftmq.node.io_interfaces import Clock, DiskLevel
 from raftmq.node.replica.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.replica.leader.backpressure import Backpressure, PartitionOf
 from raftmq.node.replica.leader.depth_limits import RETRY_AFTER_MS
@@ -32,7 +32,7 @@ from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.log_maintenance import trim_draft
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.reading import OffsetBounds, PartitionReader, complete_future, until_serving
+from raftmq.node.replica.partition_reader import OffsetBounds, PartitionReader, complete_future, until_serving
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS, MemoryBudget
 from raftmq.node.replica.snapshots.transfer import LogReader

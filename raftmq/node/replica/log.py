@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
 from raftmq.core.raft.types import Entry, EntryKind
-from raftmq.core.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
-from raftmq.core.records.membership import encode_membership
-from raftmq.node.interfaces import Anchor
-from raftmq.node.replica.hidden_offsets import HiddenOffsets
+from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
+from raftmq.core.records.raft_membership_codec import encode_membership
+from raftmq.node.io_interfaces import Anchor
+from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 
 if TYPE_CHECKING:
     from raftmq.node.replica.replica import Replica

@@ -28,31 +28,31 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
-from raftmq.common.frozen import frozen
+from raftmq.common.aligned_timers import turn_after
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
-from raftmq.common.timers import turn_after
 from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.commands import Trim
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import TrimCommand
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import Window
-from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.queues.state_machine import Queues
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
 from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.core.transactions import commands as transaction_commands
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
-from raftmq.node.interfaces import WriteOp
+from raftmq.node.io_interfaces import WriteOp
 from raftmq.node.replica.clock_checkpoints import has_timers, is_checkpoint_due, tick_draft
 from raftmq.node.replica.compaction.policy import Compaction, Compactor
-from raftmq.node.replica.deadlines import Deadlines
+from raftmq.node.replica.io_rounds import RoundOutput
 from raftmq.node.replica.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
+from raftmq.node.replica.maintenance_schedule import Deadlines
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.rounds import RoundOutput
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaSettings

@@ -12,13 +12,13 @@ from dataclasses import replace
 from itertools import islice
 from random import Random
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Channel,
     Clock,
     DiskLevel,
@@ -35,18 +35,18 @@ from raftmq.node.interfaces import (
     Transport,
     WriteOp,
 )
+from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
-from raftmq.node.replica.liveness.leadership import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
+from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.replica_rows import fresh_row, next_generation, not_installing_row
 from raftmq.node.replica.resource_limits import accepts_message
-from raftmq.node.replica.rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
 from raftmq.node.replica.snapshots.install import SnapshotInstaller
+from raftmq.node.replica.stored_metadata import fresh_row, next_generation, not_installing_row
 
 AT_ONCE = 200
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId, Tick
 from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import Membership, Role

@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, ReplicaId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
-from raftmq.core.records.entry import LogEntry, chain_follows
-from raftmq.core.records.segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.log_entry import LogEntry, chain_follows
 from raftmq.core.records.state_machine import CorruptState
 from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.interfaces import Anchor, PutNode, ReplicaRow, StateKind, StorageError, Store
+from raftmq.node.io_interfaces import Anchor, PutNode, ReplicaRow, StateKind, StorageError, Store
 from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.replica_rows import may_rebuild, rebuilt_row
+from raftmq.node.replica.stored_metadata import may_rebuild, rebuilt_row
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
@@ -231,7 +231,7 @@ class ReplicaRebuilder:
     where its old data lies. The row's key identifies only the group. Rows are also small, so one file block holds the
     rows of many groups: if a block is damaged, the scan cannot even tell which other rows it held, and a replica that
     is mistaken for a new one may vote. So the store refuses to open and tells the operator what to do
-    (``storage/open_directory.py``). An empty disk is a new store, whose votes do not count until an operator has
+    (``storage/startup_verification.py``). An empty disk is a new store, whose votes do not count until an operator has
     admitted it.
     """
 

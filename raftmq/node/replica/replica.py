@@ -22,17 +22,17 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role, earlier
-from raftmq.core.records.entry import CorruptEntry, LogEntry
-from raftmq.core.records.segment import ROW, SegmentRow
+from raftmq.core.records.compacted_segment import ROW, SegmentRow
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.errors import LeadershipLost, RaftmqError
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     GroupMessage,
     PutEntries,
     PutHeld,
@@ -45,8 +45,10 @@ from raftmq.node.interfaces import (
     WriteOp,
 )
 from raftmq.node.replica.compaction.cleaner import CompactionState
+from raftmq.node.replica.io_rounds import PersistMark, ReadOrder, RoundOutput
 from raftmq.node.replica.log import EntryCache, Extents, LogEnd, Proposal
-from raftmq.node.replica.replica_rows import (
+from raftmq.node.replica.replication import ReadBack, Replication
+from raftmq.node.replica.stored_metadata import (
     drop_damaged,
     installed_row,
     installing_row,
@@ -54,8 +56,6 @@ from raftmq.node.replica.replica_rows import (
     row_after_ready,
     trimmed_row,
 )
-from raftmq.node.replica.replication import ReadBack, Replication
-from raftmq.node.replica.rounds import PersistMark, ReadOrder, RoundOutput
 
 if TYPE_CHECKING:
     from raftmq.node.replica.compaction.segment import Slice

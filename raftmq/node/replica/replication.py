@@ -8,12 +8,12 @@ from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.core.raft.messages import AppendOrder
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import Entry, EntryKind
-from raftmq.core.records.entry import CorruptEntry, LogEntry
-from raftmq.core.records.membership import decode_membership
-from raftmq.node.interfaces import Channel, GroupMessage
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.raft_membership_codec import decode_membership
+from raftmq.node.io_interfaces import Channel, GroupMessage
+from raftmq.node.replica.io_rounds import ReadOrder, RoundOutput
 from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.resource_limits import needs_room
-from raftmq.node.replica.rounds import ReadOrder, RoundOutput
 
 READ_BYTES = 256 * 1024
 """How much is read at a time, for each follower that is behind in each group."""

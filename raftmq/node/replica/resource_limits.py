@@ -22,13 +22,13 @@ from pathlib import Path
 
 import structlog
 
-from raftmq.common.frozen import frozen
-from raftmq.common.timers import next_turn, until_turn_s
+from raftmq.common.aligned_timers import next_turn, until_turn_s
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.core.raft.types import Entry, EntryKind
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import MemoryPressure
-from raftmq.node.interfaces import DiskLevel, StorageError, StorageExhausted
+from raftmq.node.io_interfaces import DiskLevel, StorageError, StorageExhausted
 
 _log = structlog.get_logger(__name__)
 

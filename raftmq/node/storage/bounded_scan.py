@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftmq.node.storage.database import Cursor, Database, Row, TooManySkips
 from raftmq.node.storage.keys import Family
+from raftmq.node.storage.rocksdb_wrapper import Cursor, Database, Row, TooManySkips
 
 SKIPS_MAX = 4_096
 """Deleted and replaced rows that one step may pass. That takes about a millisecond."""

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from raftmq.common.ids import Generation, LogIndex
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows, decode
-from raftmq.node.interfaces import StorageError
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows, decode
+from raftmq.node.io_interfaces import StorageError
 
 _KIND_AT = 1
 

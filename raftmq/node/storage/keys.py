@@ -3,13 +3,13 @@
 Every key is made of fixed-width big-endian numbers, so that RocksDB's byte order is their numeric order and one
 generation of a replica is one contiguous range in each family it has rows in::
 
-    log      generation u64, log index u64      row of the entry (records/entry.py)
+    log      generation u64, log index u64      row of the entry (records/log_entry.py)
     payload  generation u64, log index u64      a data entry's opaque bytes
     offsets  generation u64, base offset u64    OffsetRow (rows.py)
     times    generation u64, second u64         first offset that was appended in that second, u64
     raft     group u64                          ReplicaRow, protobuf
     state    generation u64, kind u8, key       derived state, opaque
-    held     generation u64, key                rows of the compacted segment (records/segment.py)
+    held     generation u64, key                rows of the compacted segment (records/compacted_segment.py)
     node     name                               rows of the node itself, opaque
 
 A generation is at most 2**63 - 1, so that the next number still fits in a key and can serve as the end of its range.
@@ -22,7 +22,7 @@ import struct
 from enum import StrEnum
 
 from raftmq.common.ids import Generation, GroupId
-from raftmq.node.interfaces import StateKind, StorageError
+from raftmq.node.io_interfaces import StateKind, StorageError
 
 GENERATION_MAX = (1 << 63) - 1
 TIME_BUCKET_MS = 1000

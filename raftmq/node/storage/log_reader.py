@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, Offset
-from raftmq.core.records.entry import LogEntry, crc32c
-from raftmq.node.interfaces import BatchRow, StateKind, StorageError
+from raftmq.core.records.log_entry import LogEntry, crc32c
+from raftmq.node.io_interfaces import BatchRow, StateKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
-from raftmq.node.storage.database import Cursor, Database
 from raftmq.node.storage.integrity_checks import checked, decode_entry, is_data_row
 from raftmq.node.storage.keys import (
     TIME_BUCKET_MS,
@@ -23,6 +22,7 @@ from raftmq.node.storage.keys import (
     state_suffix,
     value_number,
 )
+from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import OffsetRow, decode_offset
 
 T = TypeVar("T")

@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, Term
 from raftmq.core.raft.types import HardState
-from raftmq.node.interfaces import LostTail, ReplicaRow
+from raftmq.node.io_interfaces import LostTail, ReplicaRow
 from raftmq.node.storage.keys import GENERATION_MAX
 from raftmq.node.storage.row_codec import DiskIdentity
 from raftmq.node.storage.sync_checkpoint import MarkerRecord

@@ -18,8 +18,8 @@ from random import Random
 
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, StoreId, Term
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry
-from raftmq.node.interfaces import (
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import (
     BatchRow,
     DropReplica,
     PutEntries,

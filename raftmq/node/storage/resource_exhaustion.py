@@ -9,7 +9,7 @@ import errno
 import os
 from pathlib import Path
 
-from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 
 ROOM_BYTES = 1024 * 1024
 """No write is attempted with less free space than this, because a write that fails ends the process. It is far below

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import (
     CONTROLLER_GROUP,
     BootCount,
@@ -21,11 +21,11 @@ from raftmq.common.ids import (
     Term,
 )
 from raftmq.core.raft.types import HardState, Membership
-from raftmq.core.records.entry import CHAIN_BYTES, CorruptEntry, LogEntry, crc32c
-from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.core.records.log_entry import CHAIN_BYTES, CorruptEntry, LogEntry, crc32c
+from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.core.records.state_machine import TopicKind, parse_strictly
 from raftmq.internal.v1 import peer_pb2, storage_pb2
-from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StorageError
+from raftmq.node.io_interfaces import Anchor, LostTail, ReplicaRow, StorageError
 
 
 class UnknownFormat(StorageError):

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
-from raftmq.core.records.entry import crc32c
+from raftmq.core.records.log_entry import crc32c
 from raftmq.node.storage.resource_exhaustion import is_shortage
 
 SLOT_BYTES = 4096

@@ -18,11 +18,10 @@ from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId
-from raftmq.node.interfaces import ReplicaRow, StorageError, StorageExhausted, StorageRefused
-from raftmq.node.storage.database import Database
-from raftmq.node.storage.directory import DataDirectory
+from raftmq.node.io_interfaces import ReplicaRow, StorageError, StorageExhausted, StorageRefused
+from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import (
     GENERATION_MAX,
     IDENTITY_KEY,
@@ -33,7 +32,8 @@ from raftmq.node.storage.keys import (
     value_number,
 )
 from raftmq.node.storage.lost_write_detection import loss
-from raftmq.node.storage.options import Tuning
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import DiskIdentity, UnknownFormat, decode_identity, decode_replica
 from raftmq.node.storage.sync_checkpoint import SLOT_BYTES, MarkerLost, decode_mark, read_marker
 from raftmq.node.storage.verify_log import LogReport, check_replica

@@ -19,15 +19,15 @@ from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows, crc32c, decode
-from raftmq.core.records.membership import decode_membership
-from raftmq.core.records.mirrored import fits_entry
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows, crc32c, decode
+from raftmq.core.records.mirrored_batch import fits_entry
+from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.core.state_machine_factory import machine_of
-from raftmq.node.interfaces import Anchor, ReplicaRow, StateKind, StorageError
-from raftmq.node.storage.database import Cursor, Database
+from raftmq.node.io_interfaces import Anchor, ReplicaRow, StateKind, StorageError
 from raftmq.node.storage.keys import TIME_BUCKET_MS, Family, generation_range, pair_key, pair_number, value_number
 from raftmq.node.storage.log_reader import StoredLogs
+from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import encode_offset
 from raftmq.node.storage.verify_segment import check_segment
 from raftmq.v1 import types_pb2

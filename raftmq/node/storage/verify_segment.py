@@ -14,7 +14,7 @@ from collections.abc import Callable
 from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import Generation, Offset
-from raftmq.core.records.segment import (
+from raftmq.core.records.compacted_segment import (
     DELETION,
     KEY,
     RECORD,

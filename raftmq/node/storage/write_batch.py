@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry
-from raftmq.node.interfaces import (
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import (
     DropReplica,
     PutEntries,
     PutHeld,
@@ -26,7 +26,6 @@ from raftmq.node.interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.storage.database import Batch, Database
 from raftmq.node.storage.keys import (
     REPLICA_FAMILIES,
     TIME_BUCKET_MS,
@@ -41,6 +40,7 @@ from raftmq.node.storage.keys import (
     state_key,
     value_number,
 )
+from raftmq.node.storage.rocksdb_wrapper import Batch, Database
 from raftmq.node.storage.row_codec import encode_offset, encode_replica
 
 

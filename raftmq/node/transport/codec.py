@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId, Term
 from raftmq.core.raft.messages import (
     AppendEntries,
@@ -31,11 +31,19 @@ from raftmq.core.raft.messages import (
     VoteReply,
 )
 from raftmq.core.raft.types import Entry, EntryKind, SnapshotMeta
-from raftmq.core.records.entry import CorruptEntry, LogEntry
-from raftmq.core.records.entry import decode as decode_entry
-from raftmq.core.records.membership import decode_membership, membership_from_proto, membership_to_proto
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.log_entry import decode as decode_entry
+from raftmq.core.records.raft_membership_codec import decode_membership, membership_from_proto, membership_to_proto
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import DiskLevel, Frame, GroupMessage, LeaderNotice, LedSet, NodeHeartbeat, NodeHeartbeatAck
+from raftmq.node.io_interfaces import (
+    DiskLevel,
+    Frame,
+    GroupMessage,
+    LeaderNotice,
+    LedSet,
+    NodeHeartbeat,
+    NodeHeartbeatAck,
+)
 
 NUMBER_MAX = 2**63 - 1
 """The upper bound on indexes, rounds, group ids and store ids, so that other languages and the disk format can hold

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, NodeId
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel, Frame, PeerInfo
-from raftmq.node.transport.calls import BULK_PINGS, PINGS, SEND, why_not
+from raftmq.node.io_interfaces import Channel, Frame, PeerInfo
 from raftmq.node.transport.codec import Piece, encode_frame, encode_message
-from raftmq.node.transport.probe import ProbeResult, probe
+from raftmq.node.transport.liveness_probe import ProbeResult, probe
+from raftmq.node.transport.peer_rpc_client import BULK_PINGS, PINGS, SEND, why_not
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 from raftmq.node.transport.wire.outbound import OutboundCall, OutboundConnection, dial, hang_up
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from raftmq.common.frozen import frozen
-from raftmq.node.interfaces import Channel
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport.codec import Lane, Piece
 
 MESSAGE_BYTES = 256 * 1024

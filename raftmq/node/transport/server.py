@@ -15,20 +15,20 @@ import structlog
 
 from raftmq.common.grpc_status import WireStatus
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.core.metadata.nodes import was_removed
 from raftmq.errors import InvalidArgument, NotReady, PermissionDenied, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel, Frame, PeerInfo, Receiver, SnapshotPart
+from raftmq.node.io_interfaces import Channel, Frame, PeerInfo, Receiver, SnapshotPart
 from raftmq.node.net.interceptor import NAME_SHOWN, UNKNOWN_METHOD, CallCounts
-from raftmq.node.transport.calls import FETCH_SNAPSHOT, FORWARD, IDENTIFY, SEND
 from raftmq.node.transport.codec import NUMBER_MAX, Decoded, MalformedFrame, decode_frame, node_id, parse_frame
+from raftmq.node.transport.peer_rpc_client import FETCH_SNAPSHOT, FORWARD, IDENTIFY, SEND
 from raftmq.node.transport.peer_stream import BOOT_METADATA, KEEPALIVE_METADATA, PROTOCOL_VERSION, SOURCE_PORT_METADATA
 from raftmq.node.transport.snapshot_codec import encode_part, requested
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.headers import Headers
 from raftmq.node.transport.wire.inbound import ARRIVAL_S, InboundCall, InboundConnection, Method, Request
-from raftmq.node.transport.wire.port import Port
+from raftmq.node.transport.wire.listener import Port
 
 PROGRESS_ACK_BYTES, PROGRESS_ACK_S = 4 * 1024, 0.5
 """On a slow link a keepalive waits behind the data, so a stream also acknowledges data: once this many bytes have

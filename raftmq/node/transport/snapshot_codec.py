@@ -5,11 +5,11 @@ from __future__ import annotations
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.types import SnapshotMeta
-from raftmq.core.records.entry import CHAIN_BYTES, CorruptEntry
-from raftmq.core.records.entry import decode as decode_entry
-from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.core.records.log_entry import CHAIN_BYTES, CorruptEntry
+from raftmq.core.records.log_entry import decode as decode_entry
+from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Anchor,
     SnapshotEnd,
     SnapshotEntries,

@@ -13,13 +13,13 @@ import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel, Frame, PeerInfo, Receiver, SnapshotPart
-from raftmq.node.transport.calls import ForwardChannel, fetch_snapshot, identify
+from raftmq.node.io_interfaces import Channel, Frame, PeerInfo, Receiver, SnapshotPart
+from raftmq.node.transport.peer_rpc_client import ForwardChannel, fetch_snapshot, identify
 from raftmq.node.transport.peer_stream import LinkStats, PeerLink, Route, join_address
 from raftmq.node.transport.send_queue import OutboxLimits
 

@@ -14,21 +14,21 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations, methods, permissions
-from raftmq.protocols.amqp.base_classes import BaseChannel, BaseConnection
-from raftmq.protocols.amqp.consuming import ChannelSubscriber
+from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
+from raftmq.protocols.amqp.channel_publisher import PUBLISH, ChannelPublisher, Waiting
+from raftmq.protocols.amqp.connection_channel_base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, to_amqp_error
 from raftmq.protocols.amqp.methods import BODY, HEADER, METHOD
-from raftmq.protocols.amqp.publishing import PUBLISH, ChannelPublisher, Waiting
-from raftmq.protocols.amqp.queue import Settlement
+from raftmq.protocols.amqp.queue_interface import Settlement
 from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.session import METHOD_S
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp import requests
+    from raftmq.protocols.amqp import request_types
 
 
 FRAME_BYTES = 100
@@ -148,7 +148,7 @@ class Channel(BaseChannel):
     def _channel_open(self, _asked: object) -> None:
         raise AmqpError(Code.CHANNEL_ERROR, "second 'channel.open' seen")
 
-    def _channel_flow(self, request: requests.ChannelFlow) -> None:
+    def _channel_flow(self, request: request_types.ChannelFlow) -> None:
         if not request.active:
             raise AmqpError(Code.NOT_IMPLEMENTED, "active=false")
         self.send("channel.flow_ok", active=True)
@@ -177,7 +177,7 @@ class Channel(BaseChannel):
         if had_consumers:
             await self.connection.node.gossip.sync()
 
-    def _confirm_select(self, request: requests.ConfirmSelect) -> None:
+    def _confirm_select(self, request: request_types.ConfirmSelect) -> None:
         if self.publisher.held is not None:
             raise precondition_failed("cannot switch from tx to confirm mode")
         self.publisher.confirms = True
@@ -212,41 +212,41 @@ class Channel(BaseChannel):
 
     # -- consuming ---------------------------------------------------------------------------------------------------
 
-    def _basic_qos(self, request: requests.BasicQos) -> None:
+    def _basic_qos(self, request: request_types.BasicQos) -> None:
         self.subscriber.set_limit(request)
 
-    def _basic_consume(self, request: requests.BasicConsume) -> Waiting:
+    def _basic_consume(self, request: request_types.BasicConsume) -> Waiting:
         request.name = self._queue_name(request.name)
         return self.subscriber.consume(request)
 
-    def _basic_cancel(self, request: requests.BasicCancel) -> Waiting:
+    def _basic_cancel(self, request: request_types.BasicCancel) -> Waiting:
         return self.subscriber.cancel(request)
 
     def _basic_cancel_ok(self, _asked: object) -> None:
         """Ignore ``basic.cancel-ok``, which some clients send after they are notified that their queue was deleted."""
 
-    def _basic_get(self, request: requests.BasicGet) -> Waiting:
+    def _basic_get(self, request: request_types.BasicGet) -> Waiting:
         request.name = self._queue_name(request.name)
         return self.subscriber.get(request)
 
-    def _basic_ack(self, request: requests.BasicAck) -> None:
+    def _basic_ack(self, request: request_types.BasicAck) -> None:
         self.subscriber.settle(Settlement.ACK, request.tag, multiple=request.multiple)
 
-    def _basic_nack(self, request: requests.BasicNack) -> None:
+    def _basic_nack(self, request: request_types.BasicNack) -> None:
         settlement = Settlement.REQUEUE if request.requeue else Settlement.REJECT
         self.subscriber.settle(settlement, request.tag, multiple=request.multiple)
 
-    def _basic_reject(self, request: requests.BasicReject) -> None:
+    def _basic_reject(self, request: request_types.BasicReject) -> None:
         self.subscriber.settle(
             Settlement.REQUEUE if request.requeue else Settlement.REJECT, request.tag, multiple=False
         )
 
-    def _basic_recover(self, request: requests.BasicRecover) -> None:
+    def _basic_recover(self, request: request_types.BasicRecover) -> None:
         if request.requeue:
             self.send("basic.recover_ok")
         self._basic_recover_async(request)
 
-    def _basic_recover_async(self, request: requests.BasicRecoverAsync) -> None:
+    def _basic_recover_async(self, request: request_types.BasicRecoverAsync) -> None:
         if not request.requeue:
             raise AmqpError(Code.NOT_IMPLEMENTED, "requeue=false")
         self.subscriber.requeue_all()
@@ -260,7 +260,7 @@ class Channel(BaseChannel):
             raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
         return name
 
-    async def _queue_declare(self, request: requests.QueueDeclare) -> None:
+    async def _queue_declare(self, request: request_types.QueueDeclare) -> None:
         queues, vhost, name = self.connection.node.queues, self._session.vhost, _stripped(request.name)
         if name.startswith(REPLIES):  # a responder checks whether the requester is still there
             if name != REPLIES and await queues.find(vhost.broker_name(name)) is None:
@@ -271,14 +271,14 @@ class Channel(BaseChannel):
             name = self._queue_name(request.name)
             queue = await self._topology.queue(self._session, name, permissions.to_see(vhost.broker_name(name)))
         else:
-            if self.connection.context.cluster.image.cluster_version < features.CONSUMER_TIMEOUTS:
+            if self.connection.context.cluster.image.cluster_version < feature_gates.CONSUMER_TIMEOUTS:
                 request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
             wanted = declarations.declared_queue(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments, vhost
             )
             if wanted.dead_letters_overflow:
                 self.connection.node.require_cluster_version(
-                    "reject-publish-dlx", features.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
+                    "reject-publish-dlx", feature_gates.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
                 )
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
@@ -289,25 +289,27 @@ class Channel(BaseChannel):
             ready = min(await queue.count(is_use=True), _COUNT_MAX)
             self.reply(request, "queue.declare_ok", name=name, messages=ready, consumers=queues.consumers(queue.key))
 
-    async def _queue_bind(self, request: requests.QueueBind) -> None:
+    async def _queue_bind(self, request: request_types.QueueBind) -> None:
         await self._bind_queue(request, is_bound=True)
         self.reply(request, "queue.bind_ok")
 
-    async def _queue_unbind(self, request: requests.QueueUnbind) -> None:
+    async def _queue_unbind(self, request: request_types.QueueUnbind) -> None:
         await self._bind_queue(request, is_bound=False)
         self.send("queue.unbind_ok")
 
-    def _bind_queue(self, request: requests.QueueBind | requests.QueueUnbind, *, is_bound: bool) -> Awaitable[None]:
+    def _bind_queue(
+        self, request: request_types.QueueBind | request_types.QueueUnbind, *, is_bound: bool
+    ) -> Awaitable[None]:
         if not request.name and not request.key:
             request.key = self._last_queue
         request.name, request.source = self._queue_name(request.name), _stripped(request.source)
         return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
-    async def _queue_purge(self, request: requests.QueuePurge) -> None:
+    async def _queue_purge(self, request: request_types.QueuePurge) -> None:
         purged = await self._topology.purge_queue(self._session, self._queue_name(request.name))
         self.reply(request, "queue.purge_ok", messages=min(purged, _COUNT_MAX))
 
-    async def _queue_delete(self, request: requests.QueueDelete) -> None:
+    async def _queue_delete(self, request: request_types.QueueDelete) -> None:
         name = self._queue_name(request.name)
         left = await self._topology.delete_queue(
             self._session, name, if_unused=request.if_unused, if_empty=request.if_empty
@@ -316,7 +318,7 @@ class Channel(BaseChannel):
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    async def _exchange_declare(self, request: requests.ExchangeDeclare) -> None:
+    async def _exchange_declare(self, request: request_types.ExchangeDeclare) -> None:
         name = _stripped(request.name)
         if request.passive:
             await self._topology.require_exchange(self._session, name)
@@ -333,16 +335,16 @@ class Channel(BaseChannel):
             await self._topology.declare_exchange(self._session, wanted)
         self.reply(request, "exchange.declare_ok")
 
-    async def _exchange_delete(self, request: requests.ExchangeDelete) -> None:
+    async def _exchange_delete(self, request: request_types.ExchangeDelete) -> None:
         await self._topology.delete_exchange(self._session, _stripped(request.name), if_unused=request.if_unused)
         self.reply(request, "exchange.delete_ok")
 
-    async def _exchange_bind(self, request: requests.ExchangeBind) -> None:
+    async def _exchange_bind(self, request: request_types.ExchangeBind) -> None:
         request.name, request.source = _stripped(request.name), _stripped(request.source)
         await self._topology.bind(self._session, request, to_queue=False, is_bound=True)
         self.reply(request, "exchange.bind_ok")
 
-    async def _exchange_unbind(self, request: requests.ExchangeUnbind) -> None:
+    async def _exchange_unbind(self, request: request_types.ExchangeUnbind) -> None:
         request.name, request.source = _stripped(request.name), _stripped(request.source)
         await self._topology.bind(self._session, request, to_queue=False, is_bound=False)
         self.reply(request, "exchange.unbind_ok")

@@ -18,24 +18,24 @@ from typing import TYPE_CHECKING, Any, cast
 import structlog
 
 from raftmq.common.auth.audit import client_address
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.base_classes import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.channel import Channel, closing_fields
+from raftmq.protocols.amqp.channel_consumers import UNACKNOWLEDGED_MAX
+from raftmq.protocols.amqp.connection_channel_base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.consumer_stats import AmqpActivity
-from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
 from raftmq.protocols.amqp.flow_control import WRITE_BYTES
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, FRAME_OVERHEAD, HEARTBEAT, METHOD, PROTOCOL
-from raftmq.protocols.amqp.node import AmqpNode
+from raftmq.protocols.amqp.node_services import AmqpNode
 from raftmq.protocols.amqp.session import METHOD_S, Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.listener import HANDSHAKE_S, ConnectionRegistry, peer_of
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp import requests
+    from raftmq.protocols.amqp import request_types
 
 
 _log = structlog.get_logger(__name__)
@@ -248,7 +248,7 @@ class Connection(BaseConnection):
         except AmqpError as error:
             self.close_with(error)
 
-    async def _authenticate(self, request: requests.ConnectionStartOk) -> None:
+    async def _authenticate(self, request: request_types.ConnectionStartOk) -> None:
         self.activity.introduce(request.properties)
         capabilities = request.properties.get("capabilities")
         self._client = capabilities if isinstance(capabilities, dict) else {}
@@ -263,11 +263,11 @@ class Connection(BaseConnection):
         self._expected = "connection.tune_ok"
         self._send("connection.tune", channels=CHANNELS_MAX, frame_bytes=FRAME_BYTES, heartbeat_s=HEARTBEAT_S)
 
-    async def _update_secret(self, request: requests.ConnectionUpdateSecret) -> None:
+    async def _update_secret(self, request: request_types.ConnectionUpdateSecret) -> None:
         await self.session.use_password(request.secret)
         self._send("connection.update_secret_ok")
 
-    def _tune(self, request: requests.ConnectionTuneOk) -> None:
+    def _tune(self, request: request_types.ConnectionTuneOk) -> None:
         if request.frame_bytes and not FRAME_BYTES_MIN <= request.frame_bytes <= FRAME_BYTES:
             raise AmqpError(
                 Code.NOT_ALLOWED,
@@ -277,14 +277,14 @@ class Connection(BaseConnection):
         self._channels_max = min(request.channels or CHANNELS_MAX, CHANNELS_MAX)
         self._heartbeat_s, self._expected = request.heartbeat_s, "connection.open"
 
-    async def _open(self, request: requests.ConnectionOpen) -> None:
+    async def _open(self, request: request_types.ConnectionOpen) -> None:
         if self._is_rejected:
             raise AmqpError(
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
         await self.session.open_vhost(request.vhost)
         self.activity.vhost = self.session.vhost.name
-        self.node.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
+        self.node.require_cluster_version("AMQP", feature_gates.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
             self.flow_changed()

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.queue import Message
+    from raftmq.protocols.amqp.queue_interface import Message
 
 WEIGHT_MAX = 10_000
 SAMPLE = 32

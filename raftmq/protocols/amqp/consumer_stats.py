@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 
 from raftmq.node.broker.dispatch.client_activity import ConsumerState
 from raftmq.protocols.amqp.channel import Channel
-from raftmq.protocols.amqp.consuming import ChannelSubscriber, Consumer
+from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
-from raftmq.protocols.amqp.fields import Table
-from raftmq.protocols.amqp.queue import Queue
+from raftmq.protocols.amqp.field_tables import Table
+from raftmq.protocols.amqp.queue_interface import Queue
 from raftmq.protocols.amqp.queue_registry import redacted
 from raftmq.protocols.connection_stats import TransportActivity
 

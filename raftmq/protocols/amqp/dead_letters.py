@@ -19,14 +19,14 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration
 from raftmq.protocols.amqp.durable_queues import declared_of
-from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.queue import Message, Receipt
-from raftmq.protocols.amqp.records import envelope_of
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.queue_interface import Message, Receipt
+from raftmq.protocols.amqp.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
+from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.x_death import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 
 _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES": "delivery_limit"}

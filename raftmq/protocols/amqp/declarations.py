@@ -13,17 +13,17 @@ from dataclasses import asdict, field
 from functools import lru_cache
 from typing import Any
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata import policy_definitions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
+from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
-from raftmq.protocols.amqp.fields import Table
+from raftmq.protocols.amqp.field_tables import Table
+from raftmq.protocols.amqp.message_envelope import TTL_MS_MAX
 from raftmq.settings import QueueSettings
 
 GROUP = "amqp"
@@ -146,7 +146,7 @@ def _one_of(*choices: str) -> Rule:
 
 
 def _is_name(value: Any) -> bool:
-    return isinstance(value, str) and len(value.encode()) <= fields.SHORT_BYTES_MAX
+    return isinstance(value, str) and len(value.encode()) <= field_tables.SHORT_BYTES_MAX
 
 
 def _is_flag(value: Any) -> bool:
@@ -349,4 +349,4 @@ def comparable(value: Any) -> bytes:
     """
     if isinstance(value, str):
         return value.encode() or b"\0"
-    return b"" if value is None else b"\0" + fields.write(value)
+    return b"" if value is None else b"\0" + field_tables.write(value)

@@ -16,7 +16,7 @@ from typing import Any
 
 from raftmq.common.ids import GroupId
 from raftmq.common.virtual_hosts import local_name
-from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
+from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
@@ -29,23 +29,23 @@ from raftmq.errors import (
     UnknownProducer,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
-from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
+from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.consumer_selection import Demand
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
 from raftmq.protocols.amqp.effective_arguments import with_policy
-from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.leased_queue import ReceiveResult
-from raftmq.protocols.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
-from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
-from raftmq.protocols.amqp.records import envelope_of, key_of, written_record
+from raftmq.protocols.amqp.leased_delivery import ReceiveResult
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.publish_batcher import BATCH_BYTES, BATCH_MAX, Outbox
+from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
+from raftmq.protocols.amqp.record_mapping import envelope_of, key_of, written_record
+from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.x_death import REJECTED
-from raftmq.protocols.context import CALL_MS
+from raftmq.protocols.client_context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 
@@ -221,7 +221,7 @@ class Topic(Outbox[_Item]):
             self._producer, self._sequences = await self._context.cluster.producer_ids.allocate(1, CALL_MS), {}
         header = request.batch.header
         header.producer_id, header.first_sequence = self._producer, self._sequences.get(request.partition, 0)
-        await self._broker.call(rpc.PRODUCE, request, group=group)
+        await self._broker.call(rpc_methods.PRODUCE, request, group=group)
         self._sequences[request.partition] = header.first_sequence + header.count
 
     # -- consuming ---------------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class Topic(Outbox[_Item]):
             request.acks.extend(acks[:ACKS_MAX])
         rest = acks[len(request.acks) :]
         late = await self.settle(Settlement.ACK, rest) if rest else 0
-        response = await self._call(rpc.RECEIVE, request, wait_ms)
+        response = await self._call(rpc_methods.RECEIVE, request, wait_ms)
         name, seals, messages = self.declared.name, self._context.cluster.image.users.seals, []
         for message in response.messages:
             record = message.record
@@ -260,15 +260,17 @@ class Topic(Outbox[_Item]):
         )
 
     async def leave(self, worker: str) -> None:
-        await self._call(rpc.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
+        await self._call(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         if settlement is Settlement.REJECT and self._keeps_dead_letters():
-            return len((await self._call(rpc.PARK, queue_pb2.ParkRequest(tokens=tokens, reason=REJECTED))).failures)
+            return len(
+                (await self._call(rpc_methods.PARK, queue_pb2.ParkRequest(tokens=tokens, reason=REJECTED))).failures
+            )
         if settlement in (Settlement.ACK, Settlement.REJECT):
-            return len((await self._call(rpc.ACK, queue_pb2.AckRequest(tokens=tokens))).failures)
+            return len((await self._call(rpc_methods.ACK, queue_pb2.AckRequest(tokens=tokens))).failures)
         request = queue_pb2.ReleaseRequest(tokens=tokens, undelivered=settlement is Settlement.UNDELIVERED)
-        return len((await self._call(rpc.RELEASE, request)).failures)
+        return len((await self._call(rpc_methods.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
         """Return whether messages that a consumer rejects are kept as dead letters (parked) instead of dropped.
@@ -282,21 +284,23 @@ class Topic(Outbox[_Item]):
         return settings.at_end == "park" and not is_for_limit
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
-        await self._call(rpc.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
+        await self._call(rpc_methods.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
 
     async def has_dead_letters(self) -> bool:
-        described = await self._call(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
         return any(one.unrouted for one in described.partitions)
 
     async def count(self, *, is_use: bool) -> int:
         if is_use and self._record().unused_ms:
-            touch = self._broker.call(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True))
+            touch = self._broker.call(
+                rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True)
+            )
             return (await asyncio.gather(touch, self.count(is_use=False)))[1]
         if self._settings() is None:  # counting must not create a queue group
-            offsets = await self._broker.call(rpc.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
+            offsets = await self._broker.call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
             return sum(one.last_stable_offset - one.log_start_offset for one in offsets.partitions)
-        described = await self._call(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
         return sum(one.ready + one.unseen + one.waiting for one in described.partitions)
 
     async def purge(self) -> int:
-        return (await self._call(rpc.PURGE, queue_pb2.PurgeRequest())).purged
+        return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest())).purged

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import field, fields
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import prefix_of
 from raftmq.core.metadata import policies, policy_definitions
 from raftmq.core.metadata.applied_policy import AppliedPolicy

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.shared_state import AmqpContext
 
 HELD_BYTES = 8 * 1024 * 1024
 RESERVED_BYTES_MAX = 128 * 1024 * 1024

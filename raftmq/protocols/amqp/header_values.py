@@ -17,8 +17,8 @@ from functools import lru_cache
 from typing import Any
 
 from raftmq.core.records.headers import is_text
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.envelopes import SMALL_BYTES
+from raftmq.protocols.amqp import field_tables
+from raftmq.protocols.amqp.message_envelope import SMALL_BYTES
 
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -43,12 +43,12 @@ def from_header(types: str, value: bytes) -> bytes:
     """Convert a record header value back to an AMQP value of the stored `types`, or of the default type if it does not
     fit."""
     if types in ("S", "x"):
-        return types.encode() + fields.long(value)
+        return types.encode() + field_tables.long(value)
     if types:
         is_small = len(types) + len(value) <= SMALL_BYTES
         if written := _cached_from_header(types, value) if is_small else _from_header(types, value):
             return written
-    return default_type(value).encode() + fields.long(value)
+    return default_type(value).encode() + field_tables.long(value)
 
 
 def _to_header(written: bytes) -> tuple[str, bytes] | None:
@@ -76,14 +76,14 @@ def _as_json(written: bytes, types: list[str]) -> Any:
     types.append(kind := chr(written[0]))
     match kind:
         case "F":
-            return {name: _as_json(item, types) for name, item in fields.entries_of(written[5:]).items()}
+            return {name: _as_json(item, types) for name, item in field_tables.entries_of(written[5:]).items()}
         case "A":
-            return [_as_json(item, types) for item in fields.items_of(written)]
+            return [_as_json(item, types) for item in field_tables.items_of(written)]
         case "S":
             return written[5:].decode(errors="surrogateescape")
         case "x":
             return base64.b64encode(written[5:]).decode()
-    value = fields.value_of(written)
+    value = field_tables.value_of(written)
     return str(value) if kind == "D" or (kind in "fd" and not math.isfinite(value)) else value
 
 
@@ -99,21 +99,21 @@ def _parsed(types: str, text: bytes) -> bytes | None:
 
 def _from_json(value: Any, types: Iterator[str], depth: int) -> bytes:
     match next(types, "?"), value:
-        case "F", dict() if depth < fields.DEPTH_MAX:
+        case "F", dict() if depth < field_tables.DEPTH_MAX:
             entries = {name: _from_json(item, types, depth + 1) for name, item in value.items()}
-            return b"F" + fields.long(fields.joined(entries))
-        case "A", list() if depth < fields.DEPTH_MAX:
-            return b"A" + fields.long(b"".join([_from_json(item, types, depth + 1) for item in value]))
+            return b"F" + field_tables.long(field_tables.joined(entries))
+        case "A", list() if depth < field_tables.DEPTH_MAX:
+            return b"A" + field_tables.long(b"".join([_from_json(item, types, depth + 1) for item in value]))
         case "S", str():
-            return fields.write(value)
+            return field_tables.write(value)
         case "x", str():
-            return fields.write(base64.b64decode(value))
+            return field_tables.write(base64.b64decode(value))
         case "V", _:
             return b"V"
         case "T", _:
-            return fields.write(fields.Timestamp(value))
+            return field_tables.write(field_tables.Timestamp(value))
         case "D", str() if abs((number := Decimal(value)).adjusted()) < 300:  # a huge exponent would take minutes
-            return fields.write(number)
+            return field_tables.write(number)
         case kind, _:
-            return kind.encode() + fields.NUMBERS[ord(kind)].pack(float(value) if kind in "fd" else int(value))
+            return kind.encode() + field_tables.NUMBERS[ord(kind)].pack(float(value) if kind in "fd" else int(value))
     raise AssertionError("the last case matches everything")

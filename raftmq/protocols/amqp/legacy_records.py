@@ -12,9 +12,9 @@ from decimal import Decimal
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, RECORD_HEADERS_MAX
 from raftmq.core.records.headers import LEGACY_AMQP_ENVELOPE, ROUTING_KEY, Header
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.message_envelope import Envelope
 from raftmq.protocols.amqp.properties_header import PROPERTY_HEADERS, Layout, TableLayout, other_properties
 
 
@@ -61,8 +61,10 @@ def legacy_layout(envelope: Envelope) -> Layout:
     """
     table = None
     if "headers" in envelope.properties:
-        repeated, entries = dict(_repeated(envelope)), fields.entries_of(envelope.properties["headers"])
+        repeated, entries = dict(_repeated(envelope)), field_tables.entries_of(envelope.properties["headers"])
         types = {name: chr(entries[name][0]) for name in repeated}
-        unmapped = [(at, fields.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types]
+        unmapped = [
+            (at, field_tables.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types
+        ]
         table = TableLayout(types, tuple(unmapped))
     return Layout(envelope.raw_exchange, other_properties(envelope.properties), table)

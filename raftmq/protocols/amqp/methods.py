@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-from raftmq.common.frozen import frozen
-from raftmq.protocols.amqp import fields
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.protocols.amqp import field_tables as fields
 from raftmq.protocols.amqp.errors import AmqpError, Code, malformed
 
 PROTOCOL = b"AMQP\0\0\x09\x01"

@@ -8,8 +8,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftmq.node.broker import rpc
-from raftmq.node.broker.rpc import RequestT, Rpc
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.rpc_methods import RequestT, Rpc
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
@@ -28,19 +28,19 @@ class Permission:
 
 
 def to_write(queue: str) -> Permission:
-    return Permission(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=queue), queue)
+    return Permission(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(topic=queue), queue)
 
 
 def to_publish(exchange: str) -> Permission:
-    return Permission(rpc.PUBLISH, exchanges_pb2.PublishRequest(exchange=exchange))
+    return Permission(rpc_methods.PUBLISH, exchanges_pb2.PublishRequest(exchange=exchange))
 
 
 def to_read(queue: str) -> Permission:
-    return Permission(rpc.RECEIVE, queue_pb2.ReceiveRequest(topic=queue, group=GROUP), queue)
+    return Permission(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=queue, group=GROUP), queue)
 
 
 def to_see(queue: str) -> Permission:
-    return Permission(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=queue), queue)
+    return Permission(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=queue), queue)
 
 
 def to_create(queue: str, *, is_durable: bool) -> Permission:
@@ -48,12 +48,12 @@ def to_create(queue: str, *, is_durable: bool) -> Permission:
 
     A durable queue is a topic, so it needs the right to create one even if the server generates its name.
     """
-    return Permission(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=queue), "" if is_durable else queue)
+    return Permission(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=queue), "" if is_durable else queue)
 
 
 def to_delete(queue: str) -> Permission:
-    return Permission(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue), queue)
+    return Permission(rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue), queue)
 
 
 def to_purge(queue: str) -> Permission:
-    return Permission(rpc.PURGE, queue_pb2.PurgeRequest(topic=queue, group=GROUP), queue)
+    return Permission(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic=queue, group=GROUP), queue)

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.envelopes import SMALL_BYTES, Properties
+from raftmq.protocols.amqp import field_tables
+from raftmq.protocols.amqp.message_envelope import SMALL_BYTES, Properties
 
 LAYOUT = "amqp:properties"
 KEY = "raftmq-key"
@@ -99,7 +99,7 @@ _cached_layout = lru_cache(256)(_layout)
 
 
 def _short(text: str) -> bytes:
-    if len(value := text.encode(errors="surrogateescape")) > fields.SHORT_BYTES_MAX:
+    if len(value := text.encode(errors="surrogateescape")) > field_tables.SHORT_BYTES_MAX:
         raise ValueError("an AMQP short string must not be longer than 255 bytes")
     return value
 

@@ -30,13 +30,13 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
 from raftmq.node.controller.policy_rollout import batch_size
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.effective_arguments import with_matching_policy
-from raftmq.protocols.amqp.leased_queue import LeasedQueue
-from raftmq.protocols.amqp.queue import ELSEWHERE, Queue
-from raftmq.protocols.amqp.transient.directory import Directory, Home, exchange_in
+from raftmq.protocols.amqp.leased_delivery import LeasedQueue
+from raftmq.protocols.amqp.queue_interface import ELSEWHERE, Queue
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, exchange_in
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import RemoteNode, RemoteQueue

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import VirtualHost, sibling_name
 from raftmq.core.exchanges.router import Router, Step
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
 from raftmq.errors import QueueFull
-from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, printable
-from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import not_found
-from raftmq.protocols.amqp.queue import Message, Receipt, Target
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.queue_interface import Message, Receipt, Target
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
-from raftmq.protocols.amqp.transient.directory import Directory, place_of
+from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, place_of
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.settings import DELAY_MS_MAX
 

@@ -9,19 +9,19 @@ from __future__ import annotations
 import base64
 from collections.abc import Sequence
 
-from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.auth.acl_rules import Operation, Resource
+from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.node.broker import rpc
-from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
-from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
+from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue_registry import is_generated
-from raftmq.protocols.context import ClientContext
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sasl import PLAIN, parse_plain
 
 AMQPLAIN, EXTERNAL = "AMQPLAIN", "EXTERNAL"
@@ -162,15 +162,15 @@ class Session(ClientContext):
 
     async def throttle_publish(self, size: int) -> None:
         """Wait until the client's quota allows it to publish `size` bytes."""
-        await self.calls.quotas.until_admitted(self.quota_principal, rpc.PRODUCE.name, size)
+        await self.calls.quotas.until_admitted(self.quota_principal, rpc_methods.PRODUCE.name, size)
 
     def charge_delivery(self, size: int) -> float:
         """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
-        self.calls.quotas.answered(self.quota_principal, rpc.RECEIVE.name, size)
+        self.calls.quotas.answered(self.quota_principal, rpc_methods.RECEIVE.name, size)
         return self.calls.quotas.fetch_allowance(self.quota_principal)
 
     async def wait_for_quota(self) -> None:
-        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc.RECEIVE.name)
+        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE.name)
 
 
 async def _raise(error: RaftmqError) -> None:
@@ -180,7 +180,7 @@ async def _raise(error: RaftmqError) -> None:
 def _credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
     if mechanism == PLAIN:
         return parse_plain(response)
-    given = fields.table_of(response)
+    given = field_tables.table_of(response)
     name, password = given.get("LOGIN"), given.get("PASSWORD")
     if not isinstance(name, str) or not isinstance(password, str):
         raise Unauthenticated("an AMQPLAIN response must be a table with LOGIN and PASSWORD")

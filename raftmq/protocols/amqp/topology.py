@@ -13,11 +13,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import shared_queues
+from raftmq.core.metadata import cross_protocol_queues
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.features import batch_bytes_max, supported
+from raftmq.core.metadata.feature_gates import batch_bytes_max, supported
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -28,13 +28,12 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.node.broker.rpc import Rpc
+from raftmq.node.broker.rpc_methods import Rpc
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import declarations, permissions
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import (
     BUILT_IN,
     DEFAULT_EXCHANGE,
@@ -45,13 +44,14 @@ from raftmq.protocols.amqp.declarations import (
 )
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
-from raftmq.protocols.amqp.fields import Table
-from raftmq.protocols.amqp.leased_queue import LeasedQueue
+from raftmq.protocols.amqp.field_tables import Table
+from raftmq.protocols.amqp.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.permissions import Permission
-from raftmq.protocols.amqp.queue import Queue
+from raftmq.protocols.amqp.queue_interface import Queue
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, GENERATED, Queues
 from raftmq.protocols.amqp.session import Session
-from raftmq.protocols.amqp.transient.directory import Directory, binding_text
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, binding_text
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
@@ -59,11 +59,11 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, exchanges_pb2, queue_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp import requests
+    from raftmq.protocols.amqp import request_types
 
 
 _BindingRequest: TypeAlias = (
-    "requests.QueueBind | requests.QueueUnbind | requests.ExchangeBind | requests.ExchangeUnbind"
+    "request_types.QueueBind | request_types.QueueUnbind | request_types.ExchangeBind | request_types.ExchangeUnbind"
 )
 _RESERVED = "amq."
 
@@ -101,14 +101,14 @@ class Topology:
         if permission is not None and found.owner is not session:
             session.require(permission)  # the name may have turned out to be that of a topic
         _require_unlocked(found, session)
-        if permission is not None and permission.method is rpc.RECEIVE:
+        if permission is not None and permission.method is rpc_methods.RECEIVE:
             await self._join(session, found.key)
         return found
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it has outlived its deleted AMQP queue, and otherwise None."""
         topic = self._cluster.image.topics.get(key)
-        return topic if topic is not None and shared_queues.was_deleted(topic, GROUP) else None
+        return topic if topic is not None and cross_protocol_queues.was_deleted(topic, GROUP) else None
 
     def _topic_without_group(self, key: str) -> TopicRecord | None:
         return None if self._cluster.queue_groups.known(key, GROUP) else self._cluster.image.topics.get(key)
@@ -144,7 +144,7 @@ class Topology:
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
         request = queue_creation(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
-            await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
+            await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.CREATE_TOPIC, request)
         await self._wait_for_propagation()
 
     async def _create_group_early(self, session: Session, key: str) -> None:
@@ -154,7 +154,7 @@ class Topology:
         A user who may not consume the queue has no use for a group, and must not make the log grow with one.
         """
         topic = self._topic_without_group(key)
-        if topic is not None and shared_queues.needs_group_at_once(self._cluster.image, topic):
+        if topic is not None and cross_protocol_queues.needs_group_at_once(self._cluster.image, topic):
             permission = permissions.to_read(key)
             if session.may(permission.method, permission.request):
                 await self._join(session, key)
@@ -169,12 +169,12 @@ class Topology:
             await self._wait_for_propagation()
 
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
-        is_own = shared_queues.was_created_by(topic, GROUP)
+        is_own = cross_protocol_queues.was_created_by(topic, GROUP)
         wanted = declarations.group_settings(declared, session.vhost) if is_own else QueueSettings()
         image = self._cluster.image
-        settings = shared_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
+        settings = cross_protocol_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
-        await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
+        await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
 
     async def _redeclare(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
         """Recreate a deleted AMQP queue on its former topic, which still exists.
@@ -182,25 +182,25 @@ class Topology:
         The tombstone is removed last. Until then the queue does not exist for clients, so no publish is confirmed
         before each partition knows where the new group starts, and an interrupted declaration is simply repeated.
         """
-        is_own = shared_queues.was_created_by(topic, GROUP)
+        is_own = cross_protocol_queues.was_created_by(topic, GROUP)
         declarations.expect_same(
             Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted, session.vhost
         )
         await session.require_audited(*_declare_permissions(topic.name, wanted))
-        if "x-expires" in wanted.arguments and shared_queues.other_groups(self._cluster.image, topic, GROUP):
+        if "x-expires" in wanted.arguments and cross_protocol_queues.other_groups(self._cluster.image, topic, GROUP):
             queue = resource_name("queue", wanted.name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
         elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
         await self._wait_for_propagation()
-        await elevated.change(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
+        await elevated.change(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
         request = admin_pb2.AlterTopicRequest(
             name=topic.name, amqp_settings=wanted.label if is_own else "", expected_version=topic.version
         )
         if life_ms := wanted.arguments.get("x-expires"):
             request.unused.FromMilliseconds(life_ms)
         with suppress(UnexpectedVersion):  # the caller checks the topic again
-            await elevated.change(rpc.ALTER_TOPIC, request)
+            await elevated.change(rpc_methods.ALTER_TOPIC, request)
         await self._wait_for_propagation()
 
     async def purge_queue(self, session: Session, name: str) -> int:
@@ -211,7 +211,7 @@ class Topology:
         permission = permissions.to_purge(queue.key)
         await session.require_audited(permission)
         topic = self._topic_without_group(queue.key)
-        if topic is not None and shared_queues.other_groups(self._cluster.image, topic, GROUP):
+        if topic is not None and cross_protocol_queues.other_groups(self._cluster.image, topic, GROUP):
             described = resource_name("queue", name, session.vhost)
             raise precondition_failed(f"cannot purge {described}: only clients of other protocols consume it")
         await self._join(session, queue.key)
@@ -249,7 +249,9 @@ class Topology:
         else:
             sources = self._sources(topic=queue.key)
             with suppress(UnknownTopic):
-                await session.change(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP))
+                await session.change(
+                    rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP)
+                )
             await self._wait_for_propagation()
             await self.unbound(sources)
 
@@ -266,7 +268,9 @@ class Topology:
         key = vhost.broker_name(name)
         exchange = await self._exchange(key)
         if exchange is None and name in BUILT_IN:
-            await self._implicit.call(rpc.DECLARE_EXCHANGE, _request(key, Declaration(name, type=BUILT_IN[name])))
+            await self._implicit.call(
+                rpc_methods.DECLARE_EXCHANGE, _request(key, Declaration(name, type=BUILT_IN[name]))
+            )
             await self._wait_for_propagation()
             exchange = await self._exchange(key)
         if exchange is None:
@@ -274,7 +278,9 @@ class Topology:
         return exchange
 
     async def require_exchange(self, session: Session, name: str) -> None:
-        session.authorize(rpc.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=session.vhost.broker_name(name)))
+        session.authorize(
+            rpc_methods.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=session.vhost.broker_name(name))
+        )
         if name not in BUILT_IN:
             await self._present(session.vhost, name)
 
@@ -289,10 +295,12 @@ class Topology:
                 raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{wanted.name}' contains reserved prefix 'amq.*'")
             request = _request(key, wanted)
             alternate = session.vhost.broker_name(wanted.arguments.get("alternate-exchange", ""))
-            await session.require_audited(Permission(rpc.DECLARE_EXCHANGE, request), permissions.to_publish(alternate))
+            await session.require_audited(
+                Permission(rpc_methods.DECLARE_EXCHANGE, request), permissions.to_publish(alternate)
+            )
             request.alternate_exchange = alternate if alternate in exchanges and alternate != key else ""
             with suppress(AlreadyExists):
-                await session.change(rpc.DECLARE_EXCHANGE, request)
+                await session.change(rpc_methods.DECLARE_EXCHANGE, request)
             await self._wait_for_propagation()
         present = await self._present(session.vhost, wanted.name)
         known = exchange_of(present)
@@ -307,7 +315,7 @@ class Topology:
                 Code.ACCESS_REFUSED, f"deletion of system {resource_name('exchange', name, session.vhost)} not allowed"
             )
         request = exchanges_pb2.DeleteExchangeRequest(name=session.vhost.broker_name(name))
-        await session.require_audited(Permission(rpc.DELETE_EXCHANGE, request))
+        await session.require_audited(Permission(rpc_methods.DELETE_EXCHANGE, request))
         if (exchange := await self._exchange(request.name)) is None:
             return
         if if_unused and self._has_bindings(exchange):
@@ -315,7 +323,7 @@ class Topology:
         request.force = ("", exchange.name) in self._cluster.image.ways
         sources = self._sources(exchange=exchange.name)
         with suppress(UnknownExchange):
-            await session.change(rpc.DELETE_EXCHANGE, request)
+            await session.change(rpc_methods.DELETE_EXCHANGE, request)
         await self._wait_for_propagation()
         await self.unbound(sources)
 
@@ -340,7 +348,7 @@ class Topology:
                 waiting += self._sources(exchange=exchange.name)
                 try:
                     request = exchanges_pb2.DeleteExchangeRequest(name=exchange.name, force=True)
-                    await self._implicit.call(rpc.DELETE_EXCHANGE, request)
+                    await self._implicit.call(rpc_methods.DELETE_EXCHANGE, request)
                 except RaftmqError:
                     return
                 await self._wait_for_propagation()
@@ -356,7 +364,7 @@ class Topology:
         if not to_queue:
             _require_named(request.name)
         key = session.vhost.broker_name(request.name)
-        method: Rpc[Any, Any] = rpc.BIND if is_bound else rpc.UNBIND
+        method: Rpc[Any, Any] = rpc_methods.BIND if is_bound else rpc_methods.UNBIND
         change = (exchanges_pb2.BindRequest if is_bound else exchanges_pb2.UnbindRequest)(
             exchange=session.vhost.broker_name(request.source), brief=True
         )

@@ -18,8 +18,8 @@ from typing import Any
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.records.headers import DEATH_VALID_IN as VALID_IN
 from raftmq.core.records.headers import LAST_DEATH_QUEUE
-from raftmq.protocols.amqp.envelopes import Envelope, route_of
-from raftmq.protocols.amqp.fields import Timestamp
+from raftmq.protocols.amqp.field_tables import Timestamp
+from raftmq.protocols.amqp.message_envelope import Envelope, route_of
 
 REJECTED = "rejected"
 """The reason of a message that a client has rejected."""

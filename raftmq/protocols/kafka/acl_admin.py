@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.rules import Rule, rule_from_proto, rule_to_proto
+from raftmq.common.auth.acl_rules import Rule, rule_from_proto, rule_to_proto
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.broker import rpc
-from raftmq.node.broker.access import CATCH_UP_MS, RULES_MAX
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.auth_service import CATCH_UP_MS, RULES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.acl_mapping import (
@@ -25,7 +25,7 @@ from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import rules_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 _NOT_ENFORCED = {
     "error_code": ErrorCode.SECURITY_DISABLED,
@@ -39,7 +39,7 @@ class AclHandlers:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    async def describe_acls(self, request: requests.DescribeAcls, _version: int, session: Session) -> Response:
+    async def describe_acls(self, request: request_types.DescribeAcls, _version: int, session: Session) -> Response:
         if session.calls.authorizer is None:
             return _NOT_ENFORCED
         try:
@@ -56,7 +56,7 @@ class AclHandlers:
         ]
         return {"resources": resources}
 
-    async def create_acls(self, request: requests.CreateAcls, _version: int, session: Session) -> Response:
+    async def create_acls(self, request: request_types.CreateAcls, _version: int, session: Session) -> Response:
         """Add the valid bindings of the request, and report each invalid one separately."""
         creations = request.creations or ()
         if session.calls.authorizer is None:
@@ -76,19 +76,19 @@ class AclHandlers:
             batch = positions[begin : begin + RULES_MAX]
             added = rules_pb2.AddRulesRequest(rules=[rule_to_proto(rules[position]) for position in batch])
             try:
-                await session.call(rpc.ADD_RULES, added, retry=True)
+                await session.call(rpc_methods.ADD_RULES, added, retry=True)
             except RaftmqError as error:
                 for position in batch:
                     results[position] = admin_error(error)
         return {"results": results}
 
-    async def delete_acls(self, request: requests.DeleteAcls, _version: int, session: Session) -> Response:
+    async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: Session) -> Response:
         """Delete the bindings that match each filter. A binding is reported for the first filter that matches it."""
         filters = request.filters or ()
         if session.calls.authorizer is None:
             return {"filter_results": [_NOT_ENFORCED] * len(filters)}
         try:
-            session.authorize(rpc.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
+            session.authorize(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
             left = await self._bindings(session)
             matched: list[list[AclBinding]] = []
             async for wanted in in_turn(filters):
@@ -107,7 +107,7 @@ class AclHandlers:
     async def _bindings(self, session: Session) -> dict[str, list[AclBinding]]:
         """Return the bindings of all rules by principal, including rules just added through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
-        listed = await session.call(rpc.LIST_RULES, rules_pb2.ListRulesRequest())
+        listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
         by_principal: dict[str, list[AclBinding]] = {}
         async for rule in in_turn(listed.rules):
             for binding in bindings_of(rule_from_proto(rule, "rules")):
@@ -115,7 +115,7 @@ class AclHandlers:
         return by_principal
 
 
-def _binding_of(creation: requests.CreateAclsCreation) -> AclBinding:
+def _binding_of(creation: request_types.CreateAclsCreation) -> AclBinding:
     return AclBinding(
         creation.resource_type,
         creation.resource_name or "",
@@ -130,4 +130,4 @@ def _binding_of(creation: requests.CreateAclsCreation) -> AclBinding:
 async def _remove(bindings: Sequence[AclBinding], session: Session) -> None:
     for begin in range(0, len(bindings), RULES_MAX):
         rules = [rule_to_proto(rule_of(binding)) for binding in bindings[begin : begin + RULES_MAX]]
-        await session.call(rpc.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=rules), retry=True)
+        await session.call(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=rules), retry=True)

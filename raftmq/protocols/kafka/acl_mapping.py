@@ -17,13 +17,13 @@ from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, Operation, Resource, Rule
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, ANY_NAME, Operation, Resource, Rule
 from raftmq.core.metadata.acls import check_rule
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.kafka.authorized_operations import AclOperation
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 ANY = 1
 """In a filter, this number matches every resource type, pattern type, operation or permission type."""
@@ -155,7 +155,7 @@ def _rule_name(binding: AclBinding) -> str:
     return name if is_literal else name + ANY_NAME
 
 
-def matches(wanted: requests.DescribeAcls | requests.DeleteAclsFilter, binding: AclBinding) -> bool:
+def matches(wanted: request_types.DescribeAcls | request_types.DeleteAclsFilter, binding: AclBinding) -> bool:
     """Return whether a binding matches the filter of a DescribeAcls or DeleteAcls request."""
     return (
         wanted.resource_type_filter in (ANY, binding.resource_type)

@@ -7,21 +7,21 @@ import shutil
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code
-from raftmq.protocols.kafka.records import each_partition
+from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.protocols.kafka.topics import brokers_of, controller_of, metadata_of, topic_code
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 BROKER_ENDPOINTS = 1
@@ -40,10 +40,10 @@ class AdminHandlers:
 
     # -- records and logs --------------------------------------------------------------------------------------------
 
-    async def delete_records(self, request: requests.DeleteRecords, _version: int, session: Session) -> Response:
+    async def delete_records(self, request: request_types.DeleteRecords, _version: int, session: Session) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), DELETE_WAIT_MAX_MS)
 
-        async def delete(topic: str, partition: requests.DeleteRecordsTopicPartition) -> Response:
+        async def delete(topic: str, partition: request_types.DeleteRecordsTopicPartition) -> Response:
             index, before = partition.partition_index, partition.offset
             response: dict[str, Any] = {"partition_index": index, "low_watermark": -1}
             if before < END:
@@ -51,24 +51,26 @@ class AdminHandlers:
             try:
                 if before == END:
                     bounds = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
-                    before = (await session.call(rpc.LIST_OFFSETS, bounds)).partitions[0].high_watermark
+                    before = (await session.call(rpc_methods.LIST_OFFSETS, bounds)).partitions[0].high_watermark
                 deletion = admin_pb2.DeleteRecordsRequest(topic=topic, partition=index, before_offset=before)
                 deletion.timeout.FromMilliseconds(within_ms)
-                done = await session.call(rpc.DELETE_RECORDS, deletion, within_ms + 1_000)
+                done = await session.call(rpc_methods.DELETE_RECORDS, deletion, within_ms + 1_000)
             except RaftmqError as error:
                 return response | {"error_code": topic_code(error)}
             return response | {"low_watermark": done.log_start_offset}
 
         return {"topics": await each_partition(request.topics, "partitions", delete)}
 
-    async def describe_log_dirs(self, request: requests.DescribeLogDirs, _version: int, session: Session) -> Response:
+    async def describe_log_dirs(
+        self, request: request_types.DescribeLogDirs, _version: int, session: Session
+    ) -> Response:
         """Describe this node's data directory. Tools query each node separately."""
         wanted = None
         if request.topics is not None:
             wanted = {(topic.topic, partition) for topic in request.topics for partition in topic.partitions or ()}
         names = [] if request.topics is None else sorted({topic.topic for topic in request.topics})
         try:
-            listed = await session.call(rpc.LIST_REPLICAS, cluster_pb2.ListReplicasRequest(topics=names))
+            listed = await session.call(rpc_methods.LIST_REPLICAS, cluster_pb2.ListReplicasRequest(topics=names))
         except RaftmqError as error:
             return {"error_code": code_of(error)}
         topics: dict[str, list[Response]] = {}
@@ -89,7 +91,7 @@ class AdminHandlers:
         }
         return {"results": [directory]}
 
-    async def offset_delete(self, request: requests.OffsetDelete, _version: int, session: Session) -> Response:
+    async def offset_delete(self, request: request_types.OffsetDelete, _version: int, session: Session) -> Response:
         topics = []
         async for topic in in_turn(request.topics):
             numbers = [partition.partition_index for partition in topic.partitions or ()]
@@ -98,7 +100,7 @@ class AdminHandlers:
                 of_topic = groups_pb2.TopicPartitions(topic=topic.name, partitions=numbers)
                 delete = groups_pb2.DeleteOffsetsRequest(group=request.group_id, topic=of_topic)
                 try:
-                    await session.call(rpc.DELETE_OFFSETS, delete)
+                    await session.call(rpc_methods.DELETE_OFFSETS, delete)
                 except GroupNotEmpty:
                     code = ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
                 except (UnknownTopic, UnknownPartition):
@@ -111,7 +113,9 @@ class AdminHandlers:
 
     # -- nodes -------------------------------------------------------------------------------------------------------
 
-    async def describe_cluster(self, request: requests.DescribeCluster, _version: int, session: Session) -> Response:
+    async def describe_cluster(
+        self, request: request_types.DescribeCluster, _version: int, session: Session
+    ) -> Response:
         if request.endpoint_type != BROKER_ENDPOINTS:
             return {
                 "error_code": ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,

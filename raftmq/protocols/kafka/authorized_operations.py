@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import IntEnum
 
-from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource
 from raftmq.protocols.kafka.session import Session
 
 NOT_REQUESTED = -(2**31)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftmq.core.records.batch import HEADER_BYTES
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2
@@ -53,7 +53,7 @@ class Appends:
         waiting = self._waiting.get(key)
         if waiting is None:
             if not request.records:
-                return _appended(await session.call(rpc.PRODUCE, request, within_ms))
+                return _appended(await session.call(rpc_methods.PRODUCE, request, within_ms))
             waiting = self._waiting[key] = []
             asyncio.get_running_loop().call_soon(self._begin, key, session)
         append = _Append(request, within_ms, asyncio.get_running_loop().create_future())
@@ -110,7 +110,7 @@ async def _send(appends: Sequence[_Append], session: Session) -> None:
     for append in appends[1:]:
         first.request.records.extend(append.request.records)
     try:
-        offset, time_ms = _appended(await session.call(rpc.PRODUCE, first.request, first.within_ms))
+        offset, time_ms = _appended(await session.call(rpc_methods.PRODUCE, first.request, first.within_ms))
     except InvalidArgument as error:
         if len(appends) == 1:
             _fail(appends, error)

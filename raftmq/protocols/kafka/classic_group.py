@@ -18,9 +18,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Term
-from raftmq.core.consumer_groups.subscriptions import have_same_topics
+from raftmq.core.consumer_groups.classic_subscriptions import have_same_topics
 from raftmq.core.consumer_groups.types import ClassicMembers
 from raftmq.internal.v1 import groups_pb2
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError

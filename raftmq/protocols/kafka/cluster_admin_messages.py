@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.protocols.kafka.api import Api, ApiKey
+from raftmq.protocols.kafka.api_keys import Api, ApiKey
 
 CLUSTER_ADMIN_APIS = [
     Api(ApiKey.DESCRIBE_ACLS, 1, 3, flexible_from=2, fields="""

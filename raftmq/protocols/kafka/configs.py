@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import InvalidArgument, UnexpectedVersion
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.config_catalog import STORED
 from raftmq.protocols.kafka.session import Address, Response, Session
@@ -19,7 +19,7 @@ from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 TOPIC, BROKER = 2, 4
@@ -51,25 +51,29 @@ class ConfigHandlers:
         self._node = config.node_id
         self._protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
 
-    async def describe_configs(self, request: requests.DescribeConfigs, _version: int, session: Session) -> Response:
+    async def describe_configs(
+        self, request: request_types.DescribeConfigs, _version: int, session: Session
+    ) -> Response:
         def shown(config: dict[str, Any]) -> Response:
             if request.include_synonyms:
                 config["synonyms"] = [config | {"source": config["config_source"]}]
             return config if request.include_documentation else config | {"documentation": None}
 
-        async def describe(resource: requests.DescribeConfigsResource) -> Response:
+        async def describe(resource: request_types.DescribeConfigsResource) -> Response:
             wanted, configs = resource.configuration_keys, await self._configs_of(resource, session)
             return {"configs": [shown(config) for config in configs if not wanted or config["name"] in wanted]}
 
         return {"results": await respond_each(request.resources, _RESOURCE, describe)}
 
-    async def _configs_of(self, resource: requests.DescribeConfigsResource, session: Session) -> list[dict[str, Any]]:
+    async def _configs_of(
+        self, resource: request_types.DescribeConfigsResource, session: Session
+    ) -> list[dict[str, Any]]:
         """Return the configs of a resource. Raise InvalidArgument if its type has none."""
         if resource.resource_type == TOPIC:
             return topic_configs.describe(await _topic(resource.resource_name, session), self._policy)
         if resource.resource_type != BROKER:
             raise InvalidArgument("only topics and brokers have configs")
-        session.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
+        session.authorize(rpc_methods.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
         if resource.resource_name not in ("", self._configs["node.id"]):
             raise InvalidArgument(
                 f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}"
@@ -78,14 +82,14 @@ class ConfigHandlers:
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
         return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
 
-    async def alter_configs(self, request: requests.AlterConfigs, _version: int, session: Session) -> Response:
+    async def alter_configs(self, request: request_types.AlterConfigs, _version: int, session: Session) -> Response:
         """Handle AlterConfigs. As in Kafka, the Kafka configs that the request omits return to their defaults.
 
         Settings that only raftmq has stay, because the client does not know them. So do the retention and size limits
         of an AMQP or SQS queue, which belong to its declaration.
         """
 
-        def changes_of(resource: requests.AlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
+        def changes_of(resource: request_types.AlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
             is_queue = topic.amqp_settings or topic.sqs_settings
             changes: Changes = dict.fromkeys(STORED if is_queue else [*STORED, *topic_configs.NAMES])
             return changes | {config.name: config.value for config in resource.configs or ()}
@@ -93,16 +97,16 @@ class ConfigHandlers:
         return await _alter_each(request, session, changes_of)
 
     async def incremental_alter_configs(
-        self, request: requests.IncrementalAlterConfigs, _version: int, session: Session
+        self, request: request_types.IncrementalAlterConfigs, _version: int, session: Session
     ) -> Response:
-        def changes_of(resource: requests.IncrementalAlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
+        def changes_of(resource: request_types.IncrementalAlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
             present = {config["name"]: config["value"] for config in topic_configs.describe(topic)}
             return {config.name: _changed(config, present.get(config.name, "")) for config in resource.configs or ()}
 
         return await _alter_each(request, session, changes_of)
 
 
-def _changed(config: requests.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
+def _changed(config: request_types.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
     """Return the value of a config after an incremental change, or None for its default."""
     operation = config.config_operation
     if operation in (ConfigOperation.SET, ConfigOperation.DELETE):
@@ -116,7 +120,7 @@ def _changed(config: requests.IncrementalAlterConfigsResourceConfig, present: st
 
 
 async def _alter_each(
-    request: requests.AlterConfigs | requests.IncrementalAlterConfigs,
+    request: request_types.AlterConfigs | request_types.IncrementalAlterConfigs,
     session: Session,
     changes_of: Callable[[Any, broker_pb2.TopicInfo], Changes],
 ) -> Response:
@@ -126,7 +130,9 @@ async def _alter_each(
     A change is computed from this node's metadata, so it names the topic's version, and is repeated if that is stale.
     """
 
-    async def attempt(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
+    async def attempt(
+        resource: request_types.AlterConfigsResource | request_types.IncrementalAlterConfigsResource,
+    ) -> Response:
         topic = await _topic(resource.resource_name, session)
         changes = changes_of(resource, topic)
         alteration = admin_pb2.AlterTopicRequest(
@@ -134,12 +140,14 @@ async def _alter_each(
         )
         settings = topic_configs.read(changes.items(), topic.replication_factor, topic.kafka_settings)
         TOPIC_SETTINGS.write(settings, alteration)
-        await topic_configs.write(session, rpc.ALTER_TOPIC, alteration)
+        await topic_configs.write(session, rpc_methods.ALTER_TOPIC, alteration)
         if not request.validate_only:
             warn_of_two_replicas(topic.name, topic.replication_factor, changes)
         return {}
 
-    async def alter(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
+    async def alter(
+        resource: request_types.AlterConfigsResource | request_types.IncrementalAlterConfigsResource,
+    ) -> Response:
         if resource.resource_type != TOPIC:
             raise InvalidArgument("only topic configs can be altered; configure nodes in cluster.yml")
         for _ in range(ALTER_ATTEMPTS - 1):
@@ -149,12 +157,14 @@ async def _alter_each(
                 await asyncio.sleep(ALTER_PAUSE_S)
         return await attempt(resource)
 
-    resources: Sequence[requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource] = request.resources
+    resources: Sequence[request_types.AlterConfigsResource | request_types.IncrementalAlterConfigsResource] = (
+        request.resources
+    )
     return {"responses": await respond_each(resources, _RESOURCE, alter)}
 
 
 async def _topic(name: str, session: Session) -> broker_pb2.TopicInfo:
-    return (await session.call(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))).topic
+    return (await session.call(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))).topic
 
 
 def _node_configs(config: NodeConfig) -> dict[str, str]:

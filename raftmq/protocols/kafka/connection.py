@@ -23,7 +23,7 @@ from raftmq.node.broker.dispatch.grpc_server import ANSWER_BYTES
 from raftmq.node.net.interceptor import CallCounts, forget_frames
 from raftmq.node.replica.resource_limits import MemoryBudget, Share
 from raftmq.protocols.connection_stats import TransportActivity
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.encoding import Malformed
 from raftmq.protocols.kafka.errors import CloseConnection
 from raftmq.protocols.kafka.frames import CHUNK_BYTES, FrameReader

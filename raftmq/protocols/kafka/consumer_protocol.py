@@ -34,14 +34,14 @@ from raftmq.errors import (
     StaleMember,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, authorized_member
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 LEAVE, PAUSE = -1, -2
@@ -96,7 +96,9 @@ class MemberHandlers:
         since = asyncio.get_running_loop().time() - FORGET_AFTER_S
         self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
 
-    async def heartbeat(self, request: requests.ConsumerGroupHeartbeat, _version: int, session: Session) -> Response:
+    async def heartbeat(
+        self, request: request_types.ConsumerGroupHeartbeat, _version: int, session: Session
+    ) -> Response:
         """Handle a heartbeat, with which a member joins, gets its assignment, confirms revocations or leaves."""
         member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
         try:
@@ -112,7 +114,7 @@ class MemberHandlers:
             is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
             if is_new or client.pattern:
                 beat.topics.extend(await self._subscribed(client, session, request.group_id))
-            response = await session.call(rpc.HEARTBEAT, beat, CALL_MS, patient=False)
+            response = await session.call(rpc_methods.HEARTBEAT, beat, CALL_MS, patient=False)
         except GroupError as error:
             return _error_response(error.code)
         except RaftmqError as error:
@@ -132,7 +134,7 @@ class MemberHandlers:
             },
         }
 
-    def _client(self, request: requests.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
+    def _client(self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
         """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
 
         The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
@@ -158,7 +160,7 @@ class MemberHandlers:
         names = set(client.names)
         for name in await self._matching(client.pattern) if client.pattern else ():
             with suppress(RaftmqError):
-                session.authorize(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group, topics=[name]))
+                session.authorize(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group, topics=[name]))
                 names.add(name)
         return names or {NO_TOPIC}
 
@@ -185,7 +187,7 @@ class MemberHandlers:
 
 
 def _translated(
-    request: requests.ConsumerGroupHeartbeat,
+    request: request_types.ConsumerGroupHeartbeat,
     member_id: str,
     group: ConsumerGroup | None,
     client: _Client,
@@ -217,7 +219,7 @@ def _translated(
 
 
 def _owned(
-    request: requests.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
+    request: request_types.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
 ) -> Iterable[groups_pb2.TopicPartitions]:
     """Return the partitions that the member still owns."""
     keys: Iterable[TopicPartition] = ()

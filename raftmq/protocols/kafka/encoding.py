@@ -21,7 +21,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.protobuf_wire import varint
 
 Read = Callable[[bytes, int], tuple[Any, int]]

@@ -16,22 +16,22 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.context import CALL_MS
+from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.errors import reading_code
-from raftmq.protocols.kafka.records import READ_COMMITTED
+from raftmq.protocols.kafka.produce_handlers import READ_COMMITTED
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
 from raftmq.v1 import broker_pb2, types_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 WAIT_MAX_MS = 30_000
@@ -45,7 +45,7 @@ class _Part:
     """The result of a fetch for one partition. `offset` is the next offset to read."""
 
     topic: str
-    wanted: requests.FetchTopicPartition
+    wanted: request_types.FetchTopicPartition
     offset: int
     by_log: bool
     is_committed: bool
@@ -95,7 +95,7 @@ class FetchHandler:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    async def fetch(self, request: requests.Fetch, _version: int, session: Session) -> Response:
+    async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
         topics = self._view.controller.image.topics
         by_log = {
             topic.topic
@@ -105,7 +105,7 @@ class FetchHandler:
         return await _fetch(request, by_log, session)
 
 
-async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Session) -> Response:
+async def _fetch(request: request_types.Fetch, by_log: Collection[str], session: Session) -> Response:
     """Answer a Fetch request, waiting up to `max_wait_ms` for `min_bytes` of records. `by_log` names the topics that
     use LogAppendTime.
     """
@@ -132,7 +132,7 @@ async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Sess
     return {"responses": [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]}
 
 
-def _first_offset(wanted: requests.FetchTopicPartition) -> int:
+def _first_offset(wanted: request_types.FetchTopicPartition) -> int:
     """Return the fetch offset. A negative one is mapped to the highest possible offset, so it is reported as out of
     range."""
     return wanted.fetch_offset if wanted.fetch_offset >= 0 else OFFSET_MAX
@@ -169,11 +169,11 @@ async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0)
     if wait_ms:
         fetch.max_wait.FromMilliseconds(wait_ms)
     try:
-        found = await session.call(rpc.FETCH, fetch, wait_ms + CALL_MS)
+        found = await session.call(rpc_methods.FETCH, fetch, wait_ms + CALL_MS)
         if max_bytes <= 0:
             part.take(found, b"")
         elif not found.batches and found.next_offset > part.offset:
-            part.take(found, kafka.write_gap(found.next_offset, found.header.leader_epoch))
+            part.take(found, kafka_batch.write_gap(found.next_offset, found.header.leader_epoch))
         else:
             part.take(found, await _written(found.batches, part.by_log))
     except RaftmqError as error:
@@ -210,13 +210,13 @@ async def _written(batches: Sequence[types_pb2.StoredBatch], by_log: bool) -> by
     written = []
     for stored in batches:
         if stored.header.codec == types_pb2.CODEC_KAFKA:
-            written.append(kafka.write_batch(stored, None, by_log=by_log))
+            written.append(kafka_batch.write_batch(stored, None, by_log=by_log))
             continue
         record_set, _ = open_record_set(stored.header, stored.records)
         if stored.header.flags & FLAG_CONTROL:  # a gap of a mirrored topic, since markers are in Kafka's format
             end = stored.base_offset + record_set.records[0].offset_delta + 1
-            written.append(kafka.write_gap(end, stored.leader_epoch))
+            written.append(kafka_batch.write_gap(end, stored.leader_epoch))
             continue
-        written.append(kafka.write_batch(stored, record_set, by_log=by_log))
+        written.append(kafka_batch.write_batch(stored, record_set, by_log=by_log))
         await asyncio.sleep(0)  # each conversion takes milliseconds, so yield between them
     return b"".join(written)

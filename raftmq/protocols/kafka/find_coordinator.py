@@ -8,24 +8,24 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from raftmq.common.auth.rules import Resource, is_group_name
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.acl_rules import Resource, is_group_name
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.groups import GROUP_NAMES
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.rpc import Rpc
+from raftmq.node.broker.rpc_methods import Rpc
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 CREATE_WITHIN_MS = 10_000
@@ -69,7 +69,7 @@ class FindCoordinatorHandler:
             GROUP: _Kind(
                 GROUPS_TOPIC,
                 view.controller.ensure_groups_topic,
-                rpc.HEARTBEAT,
+                rpc_methods.HEARTBEAT,
                 lambda name: groups_pb2.HeartbeatRequest(group=name),
                 coordinator_code,
                 ErrorCode.INVALID_GROUP_ID,
@@ -77,14 +77,16 @@ class FindCoordinatorHandler:
             TRANSACTION: _Kind(
                 TRANSACTIONS_TOPIC,
                 view.controller.ensure_transactions_topic,
-                rpc.BEGIN_TRANSACTION,
+                rpc_methods.BEGIN_TRANSACTION,
                 lambda name: transactions_pb2.BeginTransactionRequest(id=name),
                 transaction_code,
                 ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,  # clients keep retrying other codes
             ),
         }
 
-    async def find_coordinator(self, request: requests.FindCoordinator, version: int, session: Session) -> Response:
+    async def find_coordinator(
+        self, request: request_types.FindCoordinator, version: int, session: Session
+    ) -> Response:
         """Return the node that coordinates each consumer group or transactional id in the request.
 
         All nodes must give the same response, because a client resets its state when it changes.

@@ -7,24 +7,24 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
+from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.classic_group import CONSUMER_PROTOCOL, State
 from raftmq.protocols.kafka.consumer_protocol import ASSIGNORS, NO_TOPIC, MemberHandlers
 from raftmq.protocols.kafka.encoding import Malformed, Read, declare, reader
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
-from raftmq.protocols.kafka.groups import GroupHandlers
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 _SUBSCRIPTION = reader(declare("version: int16\ntopics: []\n    name: string"), 0, flexible=False)
@@ -45,10 +45,10 @@ class GroupToolHandlers:
         self._classic = classic
         self._members = members
 
-    async def list_groups(self, request: requests.ListGroups, _version: int, session: Session) -> Response:
+    async def list_groups(self, request: request_types.ListGroups, _version: int, session: Session) -> Response:
         """List the groups that this node coordinates. Tools query every node."""
         try:
-            listed = await session.call(rpc.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
+            listed = await session.call(rpc_methods.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
         groups = [self._listing(group) for group in listed.groups if self._coordinators.leads(group.group)]
@@ -63,7 +63,7 @@ class GroupToolHandlers:
             state, protocol_type = State.STABLE if listed.members else State.EMPTY, CONSUMER_PROTOCOL
         return {"group_id": listed.group, "protocol_type": protocol_type, "group_state": state.value}
 
-    async def describe_groups(self, request: requests.DescribeGroups, _version: int, session: Session) -> Response:
+    async def describe_groups(self, request: request_types.DescribeGroups, _version: int, session: Session) -> Response:
         return {
             "groups": [
                 {**await self._describe(name, session), **_operations(name, request, session)}
@@ -75,9 +75,9 @@ class GroupToolHandlers:
         described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMER_PROTOCOL}
         describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
         try:
-            group = self._classic.group(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
+            group = self._classic.group(authorized_group(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session))
             if not group.members:
-                members = (await session.call(rpc.DESCRIBE_CONSUMER_GROUP, describe)).members
+                members = (await session.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe)).members
                 return described | {
                     "group_state": (State.STABLE if members else State.EMPTY).value,
                     "members": [{"member_id": member.member_id, "client_id": member.client_id} for member in members],
@@ -104,7 +104,7 @@ class GroupToolHandlers:
         }
 
     async def consumer_group_describe(
-        self, request: requests.ConsumerGroupDescribe, _version: int, session: Session
+        self, request: request_types.ConsumerGroupDescribe, _version: int, session: Session
     ) -> Response:
         """Handle ConsumerGroupDescribe, for groups whose partitions the coordinator assigns (KIP-848).
 
@@ -115,7 +115,9 @@ class GroupToolHandlers:
             described: dict[str, Any] = {"group_id": name}
             try:
                 describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
-                group = self._coordinators.known(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
+                group = self._coordinators.known(
+                    authorized_group(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session)
+                )
                 if group is None or not group.members:
                     raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND)
                 described |= {**self._describe_members(group, session), **_operations(name, request, session)}
@@ -160,17 +162,17 @@ class GroupToolHandlers:
             ],
         }
 
-    async def delete_groups(self, request: requests.DeleteGroups, _version: int, session: Session) -> Response:
+    async def delete_groups(self, request: request_types.DeleteGroups, _version: int, session: Session) -> Response:
         results = []
         async for name in in_turn(request.groups_names):
             code = ErrorCode.NONE
             try:
                 delete = groups_pb2.DeleteConsumerGroupRequest(group=name)
-                group = authorized_group(rpc.DELETE_CONSUMER_GROUP, delete, session)
+                group = authorized_group(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
                 if self._classic.group(group).members:
                     raise GroupError(ErrorCode.NON_EMPTY_GROUP)
                 self._classic.forget(group)
-                await session.call(rpc.DELETE_CONSUMER_GROUP, delete)
+                await session.call(rpc_methods.DELETE_CONSUMER_GROUP, delete)
             except (GroupError, RaftmqError) as error:
                 code = coordinator_code(error)
             results.append({"group_id": name, "error_code": code})
@@ -178,7 +180,7 @@ class GroupToolHandlers:
 
 
 def _operations(
-    name: str, request: requests.DescribeGroups | requests.ConsumerGroupDescribe, session: Session
+    name: str, request: request_types.DescribeGroups | request_types.ConsumerGroupDescribe, session: Session
 ) -> Response:
     requested = request.include_authorized_operations
     return {"authorized_operations": authorized_operations(session, Resource.GROUP, name, requested=requested)}

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from raftmq.common.auth.rules import is_group_name
+from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.common.ids import GroupId, Term
 from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.rpc import RequestT, Rpc
-from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.broker.rpc_methods import RequestT, Rpc
+from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
 from raftmq.protocols.kafka.find_coordinator import coordinated_at
 from raftmq.protocols.kafka.session import Session
@@ -46,7 +46,7 @@ def authorized_group(method: Rpc[RequestT, Any], request: RequestT, session: Ses
 
 def authorized_member(group: str, session: Session) -> GroupName:
     """Authorize the client as a member of `group`, and return the group."""
-    return authorized_group(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
+    return authorized_group(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
 
 
 class GroupCoordinators:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.protocols.kafka.api import Api, ApiKey
+from raftmq.protocols.kafka.api_keys import Api, ApiKey
 
 GROUP_APIS = [
     Api(ApiKey.OFFSET_COMMIT, 2, 9, flexible_from=8, fields="""

@@ -9,25 +9,25 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.commands import DeleteOffsets
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.features import KAFKA, OFFSETS_LEFT
-from raftmq.core.records.kafka import EPOCH_MAX
+from raftmq.core.metadata.feature_gates import KAFKA, OFFSETS_LEFT
+from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
 from raftmq.node.net.event_loop_fairness import in_turn
+from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
-from raftmq.protocols.kafka.groups import GroupHandlers
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.transactions import COMMIT_ENLISTS_FROM, transaction_of
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 GROUPS_FROM = 8
@@ -45,11 +45,13 @@ class OffsetHandlers:
         self._coordinators = coordinators
         self._classic = classic
 
-    async def offset_commit(self, request: requests.OffsetCommit, _version: int, session: Session) -> Response:
+    async def offset_commit(self, request: request_types.OffsetCommit, _version: int, session: Session) -> Response:
         """Commit offsets. This also works during a rebalance, because members commit before they give up partitions."""
         return await self._commit_all(groups_pb2.CommitOffsetsRequest(group=request.group_id), request, session)
 
-    async def txn_offset_commit(self, request: requests.TxnOffsetCommit, version: int, session: Session) -> Response:
+    async def txn_offset_commit(
+        self, request: request_types.TxnOffsetCommit, version: int, session: Session
+    ) -> Response:
         """Add offsets to a transaction. They may move backwards, because a consumer rereads records after an abort."""
         enlisted = version < COMMIT_ENLISTS_FROM
         transaction = transaction_of(request.transactional_id, request, enlisted=enlisted)
@@ -59,7 +61,7 @@ class OffsetHandlers:
     async def _commit_all(
         self,
         commit: groups_pb2.CommitOffsetsRequest,
-        request: requests.OffsetCommit | requests.TxnOffsetCommit,
+        request: request_types.OffsetCommit | request_types.TxnOffsetCommit,
         session: Session,
     ) -> Response:
         too_large: dict[tuple[str, int], ErrorCode] = {}
@@ -82,7 +84,7 @@ class OffsetHandlers:
         stale = ErrorCode.ILLEGAL_GENERATION
         failure = ErrorCode.NONE
         try:
-            name = authorized_group(rpc.COMMIT_OFFSETS, commit, session)
+            name = authorized_group(rpc_methods.COMMIT_OFFSETS, commit, session)
             stale = self._check_committer(name, commit, request)
             if to_clear and not commit.HasField("transaction"):
                 codes |= await self._clear(name, commit, to_clear, session)
@@ -125,10 +127,10 @@ class OffsetHandlers:
         GroupError and RaftmqError.
         """
         named = [groups_pb2.OffsetToCommit(topic=topic) for topic in partitions]
-        session.authorize(rpc.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=name, offsets=named))
+        session.authorize(rpc_methods.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=name, offsets=named))
         for topic in () if commit.member_id else partitions:  # for a non-member, this is an administrative change
             of_topic = groups_pb2.TopicPartitions(topic=topic)
-            session.authorize(rpc.DELETE_OFFSETS, groups_pb2.DeleteOffsetsRequest(group=name, topic=of_topic))
+            session.authorize(rpc_methods.DELETE_OFFSETS, groups_pb2.DeleteOffsetsRequest(group=name, topic=of_topic))
         keys: list[TopicPartition] = []
         codes: dict[tuple[str, int], ErrorCode] = {}
         for topic, numbers in partitions.items():
@@ -158,7 +160,7 @@ class OffsetHandlers:
         """
         refused: Sequence[groups_pb2.RefusedOffset]
         try:
-            refused = (await session.call(rpc.COMMIT_OFFSETS, commit)).refused
+            refused = (await session.call(rpc_methods.COMMIT_OFFSETS, commit)).refused
             backwards = {(each.topic, each.partition) for each in refused if each.error.reason == GOES_BACK}
         except PreconditionFailed as error:
             if commit.member_id or error.reason != GOES_BACK:
@@ -173,7 +175,7 @@ class OffsetHandlers:
             reset = groups_pb2.ResetOffsetsRequest(
                 group=commit.group, topic=of_topic, offset=position, metadata=metadata
             )
-            await session.call(rpc.RESET_OFFSETS, reset)
+            await session.call(rpc_methods.RESET_OFFSETS, reset)
         return {
             (each.topic, each.partition): _refused_code(each.error.reason, stale)
             for each in refused
@@ -184,7 +186,7 @@ class OffsetHandlers:
         self,
         name: GroupName,
         commit: groups_pb2.CommitOffsetsRequest,
-        request: requests.OffsetCommit | requests.TxnOffsetCommit,
+        request: request_types.OffsetCommit | request_types.TxnOffsetCommit,
     ) -> ErrorCode:
         """Validate the sender of an offset commit, and copy its member id and generation into `commit`. Return the
         error code to report if the member turns out to be stale.
@@ -221,7 +223,7 @@ class OffsetHandlers:
         pending = {(names.get(key.topic_id), key.partition) for key in group.pending}
         return bool(pending) and any((offset.topic, offset.partition) in pending for offset in commit.offsets)
 
-    async def offset_fetch(self, request: requests.OffsetFetch, version: int, session: Session) -> Response:
+    async def offset_fetch(self, request: request_types.OffsetFetch, version: int, session: Session) -> Response:
         is_stable = request.require_stable
         if version < GROUPS_FROM:
             return await self._committed(request.group_id, request.topics, session, is_stable=is_stable)
@@ -238,7 +240,7 @@ class OffsetHandlers:
     async def _committed(
         self,
         name: str,
-        topics: Sequence[requests.OffsetFetchTopic | requests.OffsetFetchGroupTopic] | None,
+        topics: Sequence[request_types.OffsetFetchTopic | request_types.OffsetFetchGroupTopic] | None,
         session: Session,
         *,
         is_stable: bool,
@@ -257,7 +259,7 @@ class OffsetHandlers:
                 if not session.sees(Resource.TOPIC, topic):
                     codes |= {(topic, number): ErrorCode.TOPIC_AUTHORIZATION_FAILED for number in numbers}
             query = groups_pb2.FetchOffsetsRequest(group=name, despite_transactions=True)
-            response = await session.call(rpc.FETCH_OFFSETS, query)
+            response = await session.call(rpc_methods.FETCH_OFFSETS, query)
             found = {(offset.topic, offset.partition): offset for offset in response.offsets}
             for doubtful in response.in_doubt if is_stable else ():
                 codes |= {(doubtful.topic, number): ErrorCode.UNSTABLE_OFFSET_COMMIT for number in doubtful.partitions}

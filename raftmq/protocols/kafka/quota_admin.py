@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker import rpc
-from raftmq.node.broker.access import CATCH_UP_MS
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import admin_error
@@ -22,7 +22,7 @@ from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import admin_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 USER, CLIENT_ID = "user", "client-id"
 MATCH_NAME, MATCH_DEFAULT = 0, 1
@@ -38,7 +38,7 @@ class QuotaHandlers:
         self._view = view
 
     async def describe_client_quotas(
-        self, request: requests.DescribeClientQuotas, _version: int, session: Session
+        self, request: request_types.DescribeClientQuotas, _version: int, session: Session
     ) -> Response:
         try:
             quotas = await self._quotas(session)
@@ -60,7 +60,7 @@ class QuotaHandlers:
         return {"entries": entries}
 
     async def alter_client_quotas(
-        self, request: requests.AlterClientQuotas, _version: int, session: Session
+        self, request: request_types.AlterClientQuotas, _version: int, session: Session
     ) -> Response:
         """Change the rates that each entry names, and keep the other limits of its quota."""
         results: list[Response] = []
@@ -68,7 +68,7 @@ class QuotaHandlers:
         async for entry in in_turn(request.entries or ()):
             entity = [{"entity_type": part.entity_type, "entity_name": part.entity_name} for part in entry.entity or ()]
             try:
-                session.authorize(rpc.SET_QUOTA, admin_pb2.SetQuotaRequest())
+                session.authorize(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest())
                 name = _name_of(entry.entity or (), _entity_types(session))
                 if quotas is None:
                     quotas = await self._quotas(session)
@@ -85,7 +85,7 @@ class QuotaHandlers:
     async def _quotas(self, session: Session) -> dict[str, admin_pb2.Quota]:
         """Return all quotas by name, including those just set through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
-        listed = await session.call(rpc.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
+        listed = await session.call(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
 
@@ -98,7 +98,7 @@ def _values_of(quota: admin_pb2.Quota) -> list[Response]:
     return [{"key": key, "value": rate} for key, field in RATES.items() if (rate := getattr(quota, field))]
 
 
-def _name_of(entity: Sequence[requests.AlterClientQuotasEntryEntity], types: Sequence[str]) -> str:
+def _name_of(entity: Sequence[request_types.AlterClientQuotasEntryEntity], types: Sequence[str]) -> str:
     """Return the name under which the entity's quota is stored. Raises InvalidArgument."""
     if len(entity) != 1 or entity[0].entity_type not in types:
         raise InvalidArgument(f"in this cluster, a quota must be for exactly one {' or '.join(types)}")
@@ -108,7 +108,7 @@ def _name_of(entity: Sequence[requests.AlterClientQuotasEntryEntity], types: Seq
     return name or DEFAULT
 
 
-def _changed(quota: admin_pb2.Quota, changes: Sequence[requests.AlterClientQuotasEntryOp]) -> admin_pb2.Quota:
+def _changed(quota: admin_pb2.Quota, changes: Sequence[request_types.AlterClientQuotasEntryOp]) -> admin_pb2.Quota:
     """Return a copy of the quota with the changes applied. Raises InvalidArgument."""
     changed = admin_pb2.Quota()
     changed.CopyFrom(quota)
@@ -126,7 +126,9 @@ def _changed(quota: admin_pb2.Quota, changes: Sequence[requests.AlterClientQuota
 async def _store(quota: admin_pb2.Quota, session: Session) -> None:
     """Set the quota, or delete it if it has no limits left, so that the default quota applies again."""
     if quota.produce_bytes_per_s or quota.fetch_bytes_per_s or quota.requests_per_s:
-        await session.call(rpc.SET_QUOTA, admin_pb2.SetQuotaRequest(quota=quota), retry=True)
+        await session.call(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest(quota=quota), retry=True)
         return
     with suppress(NotFound):
-        await session.call(rpc.DELETE_QUOTA, admin_pb2.DeleteQuotaRequest(client_id=quota.client_id), retry=True)
+        await session.call(
+            rpc_methods.DELETE_QUOTA, admin_pb2.DeleteQuotaRequest(client_id=quota.client_id), retry=True
+        )

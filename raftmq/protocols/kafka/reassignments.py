@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownNode
-from raftmq.node.broker import rpc
-from raftmq.node.broker.access import CATCH_UP_MS
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.errors import ErrorCode, admin_error
-from raftmq.protocols.kafka.records import each_partition
+from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import cluster_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 class ReassignmentHandlers:
@@ -33,15 +33,15 @@ class ReassignmentHandlers:
         self._controller = view.controller
 
     async def alter_partition_reassignments(
-        self, request: requests.AlterPartitionReassignments, _version: int, session: Session
+        self, request: request_types.AlterPartitionReassignments, _version: int, session: Session
     ) -> Response:
         try:
-            session.authorize(rpc.MOVE_REPLICA, cluster_pb2.MoveReplicaRequest())
+            session.authorize(rpc_methods.MOVE_REPLICA, cluster_pb2.MoveReplicaRequest())
         except RaftmqError as error:
             return admin_error(error)
         await self._controller.catch_up(CATCH_UP_MS)
 
-        async def alter(topic: str, wanted: requests.AlterPartitionReassignmentsTopicPartition) -> Response:
+        async def alter(topic: str, wanted: request_types.AlterPartitionReassignmentsTopicPartition) -> Response:
             return {"partition_index": wanted.partition_index, **await self._alter(topic, wanted, session)}
 
         return {
@@ -50,7 +50,7 @@ class ReassignmentHandlers:
         }
 
     async def _alter(
-        self, name: str, wanted: requests.AlterPartitionReassignmentsTopicPartition, session: Session
+        self, name: str, wanted: request_types.AlterPartitionReassignmentsTopicPartition, session: Session
     ) -> Response:
         topic = self._controller.image.topics.get(name) if name and session.sees(Resource.TOPIC, name) else None
         if topic is None or not 0 <= wanted.partition_index < len(topic.partitions):
@@ -76,15 +76,15 @@ class ReassignmentHandlers:
                 f"this move is part of operation {number}, which also moves other partitions: "
                 f"'raftmq cluster operations cancel {number}' cancels all of it",
             )
-        await session.call(rpc.CANCEL_OPERATION, cluster_pb2.CancelOperationRequest(operation_id=number))
+        await session.call(rpc_methods.CANCEL_OPERATION, cluster_pb2.CancelOperationRequest(operation_id=number))
         return {}
 
     async def list_partition_reassignments(
-        self, request: requests.ListPartitionReassignments, _version: int, session: Session
+        self, request: request_types.ListPartitionReassignments, _version: int, session: Session
     ) -> Response:
         """List the replica moves in progress, including those of drains and balancing."""
         try:
-            session.authorize(rpc.GET_OPERATION, cluster_pb2.GetOperationRequest())
+            session.authorize(rpc_methods.GET_OPERATION, cluster_pb2.GetOperationRequest())
         except RaftmqError as error:
             return admin_error(error)
         await self._controller.catch_up(CATCH_UP_MS)
@@ -117,7 +117,7 @@ async def _move(topic: str, partition: PartitionRecord, nodes: Sequence[int], se
     move = cluster_pb2.MoveReplicaRequest(
         topic=topic, partition=partition.partition, from_node_id=source, to_node_id=target
     )
-    await session.call(rpc.MOVE_REPLICA, move)
+    await session.call(rpc_methods.MOVE_REPLICA, move)
     return {}
 
 

@@ -13,10 +13,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftmq.errors import Unauthenticated
-from raftmq.protocols.kafka.api import Api, ApiKey
+from raftmq.protocols.kafka.api_keys import Api, ApiKey
 from raftmq.protocols.kafka.encoding import Malformed, skip_tags
 from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.session import Session
 
 LONG_BYTES = 64 * 1024

@@ -19,7 +19,7 @@ from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 CATCH_UP_MS = 500
@@ -33,7 +33,7 @@ class SaslHandlers:
         self._view = view
         self._authenticator = authenticator
 
-    async def sasl_handshake(self, request: requests.SaslHandshake, version: int, session: Session) -> Response:
+    async def sasl_handshake(self, request: request_types.SaslHandshake, version: int, session: Session) -> Response:
         mechanisms = [*MECHANISMS, PLAIN] if session.accepts_passwords else [*MECHANISMS]
         if session.accepts_passwords and self._authenticator.accepts_tokens:  # A token is as secret as a password.
             mechanisms.append(OAUTHBEARER)
@@ -43,7 +43,9 @@ class SaslHandlers:
         code = ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM
         return {"error_code": code, "mechanisms": mechanisms}
 
-    async def sasl_authenticate(self, request: requests.SaslAuthenticate, _version: int, session: Session) -> Response:
+    async def sasl_authenticate(
+        self, request: request_types.SaslAuthenticate, _version: int, session: Session
+    ) -> Response:
         """Process the client's next message in the exchange that the handshake has begun."""
         try:
             if not session.mechanism:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.auth.scram import verifier_of_salted_password
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker import rpc
-from raftmq.node.broker.access import CATCH_UP_MS
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, admin_error
@@ -19,7 +19,7 @@ from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import access_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 _MECHANISMS = {1: "SCRAM-SHA-256", 2: "SCRAM-SHA-512"}
 _NUMBERS = {name: number for number, name in _MECHANISMS.items()}
@@ -33,11 +33,11 @@ class ScramHandlers:
         self._view = view
 
     async def describe_user_scram_credentials(
-        self, request: requests.DescribeUserScramCredentials, _version: int, session: Session
+        self, request: request_types.DescribeUserScramCredentials, _version: int, session: Session
     ) -> Response:
         await self._view.controller.catch_up(CATCH_UP_MS)
         try:
-            listed = await session.call(rpc.LIST_USERS, access_pb2.ListUsersRequest())
+            listed = await session.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
         except RaftmqError as error:
             return admin_error(error)
         known = {
@@ -54,10 +54,10 @@ class ScramHandlers:
         return {"results": [{"user": name, **known.get(name, _NO_CREDENTIALS)} for name in names]}
 
     async def alter_user_scram_credentials(
-        self, request: requests.AlterUserScramCredentials, _version: int, session: Session
+        self, request: request_types.AlterUserScramCredentials, _version: int, session: Session
     ) -> Response:
         """Apply all changes to one user atomically, and report the outcome for each user."""
-        changes: dict[str, tuple[list[int], list[requests.AlterUserScramCredentialsUpsertion]]] = {}
+        changes: dict[str, tuple[list[int], list[request_types.AlterUserScramCredentialsUpsertion]]] = {}
         for deletion in request.deletions or ():
             changes.setdefault(deletion.name, ([], []))[0].append(deletion.mechanism)
         for upsertion in request.upsertions or ():
@@ -72,7 +72,7 @@ class ScramHandlers:
 async def _alter(
     name: str,
     deleted: Sequence[int],
-    upserted: Sequence[requests.AlterUserScramCredentialsUpsertion],
+    upserted: Sequence[request_types.AlterUserScramCredentialsUpsertion],
     session: Session,
 ) -> Response:
     mechanisms = [*deleted, *(one.mechanism for one in upserted)]
@@ -88,7 +88,7 @@ async def _alter(
         deleted_mechanisms=[_MECHANISMS[number] for number in deleted],
     )
     try:
-        await session.call(rpc.ALTER_SCRAM_CREDENTIALS, change)
+        await session.call(rpc_methods.ALTER_SCRAM_CREDENTIALS, change)
     except NotFound as error:
         return admin_error(error, ErrorCode.RESOURCE_NOT_FOUND)
     except InvalidArgument as error:
@@ -98,7 +98,7 @@ async def _alter(
     return {}
 
 
-def _verifier(upsertion: requests.AlterUserScramCredentialsUpsertion) -> access_pb2.ScramVerifier:
+def _verifier(upsertion: request_types.AlterUserScramCredentialsUpsertion) -> access_pb2.ScramVerifier:
     made = verifier_of_salted_password(
         _MECHANISMS[upsertion.mechanism], upsertion.salted_password or b"", upsertion.salt, upsertion.iterations
     )

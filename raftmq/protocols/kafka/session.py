@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftmq.common.auth.authentication import Finish
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.core.metadata.quota import is_client_id
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.context import ClientContext
+from raftmq.protocols.client_context import ClientContext
 
 Address = tuple[str, int]
 Response = Mapping[str, Any]

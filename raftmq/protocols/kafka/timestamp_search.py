@@ -17,10 +17,10 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
 from raftmq.errors import CorruptBatch
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
 AT_ONCE_BYTES = 1024 * 1024
@@ -174,7 +174,7 @@ class _Newest:
 
     scanned_until: Offset
     begin: Offset = Offset(-1)
-    time_ms: int = kafka.NO_TIMESTAMP - 1
+    time_ms: int = kafka_batch.NO_TIMESTAMP - 1
 
 
 class NewestRecords:
@@ -215,7 +215,7 @@ def _latest_ms(batch: BatchRow, by_log: bool = False) -> int:
     header = types_pb2.BatchHeader.FromString(batch.header)
     if header.last_timestamp_ms and (header.codec == types_pb2.CODEC_KAFKA or header.count == 1):
         return header.last_timestamp_ms  # Kafka's header has the highest timestamp, and raftmq's has the last
-    return max((time_ms for _, time_ms in _times_in(batch, Offset(0))), default=kafka.NO_TIMESTAMP)
+    return max((time_ms for _, time_ms in _times_in(batch, Offset(0))), default=kafka_batch.NO_TIMESTAMP)
 
 
 def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple[Offset, int] | None:
@@ -239,4 +239,4 @@ def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
     for position, record in enumerate(records):
         offset = Offset(batch.base_offset + (record.offset_delta if record.HasField("offset_delta") else position))
         if offset >= start:
-            yield offset, record.timestamp_ms or kafka.timestamp_of(record, batch.wall_ms)
+            yield offset, record.timestamp_ms or kafka_batch.timestamp_of(record, batch.wall_ms)

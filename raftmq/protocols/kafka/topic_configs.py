@@ -18,13 +18,13 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from raftmq.common.schema import AGE_MAX_MS, Setting, Value
-from raftmq.core.metadata.features import batch_bytes_max
+from raftmq.common.settings_schema import AGE_MAX_MS, Setting, Value
+from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.raft.membership import majority
 from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.node.broker.rpc import ResponseT, Rpc
-from raftmq.protocols.context import CALL_MS
+from raftmq.node.broker.rpc_methods import ResponseT, Rpc
+from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.config_catalog import (
     ALWAYS_FALSE,
     LOG_APPEND_TIME,

@@ -11,14 +11,14 @@ from uuid import UUID
 
 import structlog
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
-from raftmq.core.metadata.shared_queues import KAFKA
+from raftmq.core.metadata.cross_protocol_queues import KAFKA
 from raftmq.core.metadata.topics import TopicPolicy
-from raftmq.core.records.kafka import EPOCH_MAX
+from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.admin import SIDE_BY_SIDE
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka import topic_configs
@@ -29,7 +29,7 @@ from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 _log = structlog.get_logger(__name__)
@@ -56,7 +56,7 @@ class TopicHandlers:
         self._policy = policy
         self._creates = creates
 
-    async def metadata(self, request: requests.Metadata, version: int, session: Session) -> Response:
+    async def metadata(self, request: request_types.Metadata, version: int, session: Session) -> Response:
         known = await metadata_of(session)
         by_name = {topic.name: topic for topic in known.topics if not topic.internal}
         brokers = brokers_of(known, self._address_of)
@@ -96,7 +96,7 @@ class TopicHandlers:
         if not (name and may_create and self._creates) or name in KAFKA_INTERNAL_TOPICS:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         try:
-            await session.call(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=name))
+            await session.call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=name))
         except AlreadyExists:
             pass
         except RaftmqError as error:
@@ -105,31 +105,31 @@ class TopicHandlers:
 
     # -- administration ----------------------------------------------------------------------------------------------
 
-    async def create_topics(self, request: requests.CreateTopics, _version: int, session: Session) -> Response:
+    async def create_topics(self, request: request_types.CreateTopics, _version: int, session: Session) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
-        async def create_or_exists(topic: requests.CreateTopicsTopic) -> Response:
+        async def create_or_exists(topic: request_types.CreateTopicsTopic) -> Response:
             try:
                 return await create(topic)
             except InvalidArgument:
                 # Programs create their topics at every start. If these exist, the rest of the request does not matter.
                 bare = admin_pb2.CreateTopicRequest(name=topic.name, validate_only=True)
                 try:
-                    await session.call(rpc.CREATE_TOPIC, bare)
+                    await session.call(rpc_methods.CREATE_TOPIC, bare)
                 except AlreadyExists:
                     raise
                 except RaftmqError:
                     pass  # the first error is more useful
                 raise
 
-        async def create(topic: requests.CreateTopicsTopic) -> Response:
+        async def create(topic: request_types.CreateTopicsTopic) -> Response:
             creation = _creation(topic)
             creation.validate_only = request.validate_only
             configs = {config.name: config.value for config in topic.configs or ()}
             replicas = creation.replication_factor or self._policy.replication_factor
             TOPIC_SETTINGS.write(topic_configs.read(configs.items(), replicas), creation)
             creation.timeout.FromMilliseconds(within_ms)
-            created = (await topic_configs.write(session, rpc.CREATE_TOPIC, creation, within_ms + 1_000)).topic
+            created = (await topic_configs.write(session, rpc_methods.CREATE_TOPIC, creation, within_ms + 1_000)).topic
             if not request.validate_only:
                 warn_of_two_replicas(topic.name, replicas, configs)
             return {
@@ -148,24 +148,26 @@ class TopicHandlers:
             responses += chain.from_iterable(await asyncio.gather(*each))
         return {"topics": responses}
 
-    async def create_partitions(self, request: requests.CreatePartitions, _version: int, session: Session) -> Response:
+    async def create_partitions(
+        self, request: request_types.CreatePartitions, _version: int, session: Session
+    ) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
-        async def create(topic: requests.CreatePartitionsTopic) -> Response:
+        async def create(topic: request_types.CreatePartitionsTopic) -> Response:
             describe = admin_pb2.DescribeTopicRequest(name=topic.name)
-            present = len((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic.partitions)
+            present = len((await session.call(rpc_methods.DESCRIBE_TOPIC, describe)).topic.partitions)
             if topic.count == present:  # the broker would succeed, but Kafka tools expect an error
                 raise InvalidArgument(f"topic {topic.name} already has {present} partitions", field="partitions")
             alter = admin_pb2.AlterTopicRequest(
                 name=topic.name, partitions=max(topic.count, 0), validate_only=request.validate_only
             )
             alter.assignments.extend(_assignments(topic.assignments or ()))
-            await session.call(rpc.ALTER_TOPIC, alter, within_ms + 1_000)
+            await session.call(rpc_methods.ALTER_TOPIC, alter, within_ms + 1_000)
             return {}
 
         return {"results": await respond_each(request.topics, ("name",), create)}
 
-    async def delete_topics(self, request: requests.DeleteTopics, _version: int, session: Session) -> Response:
+    async def delete_topics(self, request: request_types.DeleteTopics, _version: int, session: Session) -> Response:
         """Delete topics by name or, from version 6 on, by id."""
         wanted = [SimpleNamespace(name=name, topic_id=UUID(int=0)) for name in request.topic_names or ()]
         wanted += [SimpleNamespace(name=topic.name, topic_id=topic.topic_id) for topic in request.topics or ()]
@@ -179,7 +181,7 @@ class TopicHandlers:
                 if topic.topic_id not in names:
                     raise UnknownTopic("there is no topic with this id", field="topic_id")
                 deletion.name, deletion.topic_id = names[topic.topic_id], topic.topic_id.int
-            await session.call(rpc.DELETE_TOPIC, deletion)
+            await session.call(rpc_methods.DELETE_TOPIC, deletion)
             return {"name": deletion.name}
 
         return {"responses": await respond_each(wanted, ("name", "topic_id"), delete)}
@@ -203,7 +205,7 @@ def warn_of_two_replicas(topic: str, replicas: int, configs: Mapping[str, str | 
         _log.warning("a topic with two replicas tolerates no node failure", topic=topic)
 
 
-def _creation(topic: requests.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
+def _creation(topic: request_types.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
     """Translate a topic in Kafka's CreateTopics to raftmq's request, with its name, partition count, replication factor
     and replica assignment. This can raise InvalidArgument.
     """
@@ -223,7 +225,7 @@ def _creation(topic: requests.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest
 
 
 def _assignments(
-    wanted: Iterable[requests.CreateTopicsTopicAssignment | requests.CreatePartitionsTopicAssignment],
+    wanted: Iterable[request_types.CreateTopicsTopicAssignment | request_types.CreatePartitionsTopicAssignment],
 ) -> list[admin_pb2.ReplicaAssignment]:
     """Translate Kafka's replica assignments to raftmq's. A negative broker id becomes 0, which is also invalid but fits
     the unsigned field.
@@ -238,7 +240,7 @@ async def metadata_of(session: Session) -> broker_pb2.GetMetadataResponse:
     again only after minutes.
     """
     for _ in range(POLLS_MAX):
-        known = await session.call(rpc.GET_METADATA, broker_pb2.GetMetadataRequest())
+        known = await session.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest())
         if not all(node.fenced for node in known.nodes):
             break
         await asyncio.sleep(POLL_S)

@@ -10,20 +10,20 @@ import structlog
 from raftmq.common.ids import ProducerId
 from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
-from raftmq.core.records.kafka import SEQUENCES
+from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
-from raftmq.protocols.kafka.records import each_partition
+from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topics import topic_code
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 _log = structlog.get_logger(__name__)
@@ -54,7 +54,7 @@ class TransactionToolHandlers:
     # -- inspecting --------------------------------------------------------------------------------------------------
 
     async def describe_producers(
-        self, request: requests.DescribeProducers, _version: int, session: Session
+        self, request: request_types.DescribeProducers, _version: int, session: Session
     ) -> Response:
         async def describe(topic: str, index: int) -> Response:
             try:
@@ -65,16 +65,18 @@ class TransactionToolHandlers:
 
         return {"topics": await each_partition(request.topics, "partition_indexes", describe)}
 
-    async def list_transactions(self, request: requests.ListTransactions, _version: int, session: Session) -> Response:
+    async def list_transactions(
+        self, request: request_types.ListTransactions, _version: int, session: Session
+    ) -> Response:
         """List the transactions that this node coordinates. Tools query every node."""
         unknown = [name for name in request.state_filters or () if name not in STATES]
         wanted = [STATES[name] for name in request.state_filters or () if name in STATES]
         found: list[transactions_pb2.TransactionListing] = []
         try:
-            session.authorize(rpc.LIST_TRANSACTIONS, transactions_pb2.ListTransactionsRequest())
+            session.authorize(rpc_methods.LIST_TRANSACTIONS, transactions_pb2.ListTransactionsRequest())
             for number in self._coordinated() if wanted or not unknown else ():
                 query = transactions_pb2.ListTransactionsRequest(coordinator=number, states=wanted)
-                found += (await session.call(rpc.LIST_TRANSACTIONS, query)).transactions
+                found += (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions
             found = await _chosen(found, request)
         except InvalidArgument:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
@@ -99,13 +101,13 @@ class TransactionToolHandlers:
                 yield partition.partition
 
     async def describe_transactions(
-        self, request: requests.DescribeTransactions, _version: int, session: Session
+        self, request: request_types.DescribeTransactions, _version: int, session: Session
     ) -> Response:
         states: list[Response] = []
         async for name in in_turn(request.transactional_ids):
             query = transactions_pb2.DescribeTransactionRequest(id=name)
             try:
-                state = _described(await session.call(rpc.DESCRIBE_TRANSACTION, query))
+                state = _described(await session.call(rpc_methods.DESCRIBE_TRANSACTION, query))
             except UnknownTransaction:
                 state = {"error_code": ErrorCode.TRANSACTIONAL_ID_NOT_FOUND}
             except RaftmqError as error:
@@ -115,7 +117,9 @@ class TransactionToolHandlers:
 
     # -- aborting ----------------------------------------------------------------------------------------------------
 
-    async def write_txn_markers(self, request: requests.WriteTxnMarkers, _version: int, session: Session) -> Response:
+    async def write_txn_markers(
+        self, request: request_types.WriteTxnMarkers, _version: int, session: Session
+    ) -> Response:
         """Abort transactions that an operator has found hanging in a partition."""
         return {
             "markers": [
@@ -124,7 +128,7 @@ class TransactionToolHandlers:
             ]
         }
 
-    async def _abort(self, marker: requests.WriteTxnMarkersMarker, session: Session) -> list[Response]:
+    async def _abort(self, marker: request_types.WriteTxnMarkersMarker, session: Session) -> list[Response]:
         code = await _abort_through_coordinator(marker, session)
 
         async def end(topic: str, index: int) -> Response:
@@ -134,7 +138,7 @@ class TransactionToolHandlers:
         return await each_partition(marker.topics, "partition_indexes", end)
 
     async def _abort_in_partition(
-        self, marker: requests.WriteTxnMarkersMarker, topic: str, index: int, session: Session
+        self, marker: request_types.WriteTxnMarkersMarker, topic: str, index: int, session: Session
     ) -> ErrorCode:
         """Abort a transaction directly in a partition, without going through its coordinator.
 
@@ -152,29 +156,29 @@ class TransactionToolHandlers:
                 )
                 _log.warning("hanging transaction aborted", topic=topic, partition=index, producer=end.producer_id)
                 abort = self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
-                await session.audited(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort)
+                await session.audited(rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort)
         except RaftmqError as error:
             return topic_code(error)
         return ErrorCode.NONE
 
 
-async def _abort_through_coordinator(marker: requests.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
+async def _abort_through_coordinator(marker: request_types.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
     """Abort the transaction that a WriteTxnMarkers entry names, by asking its coordinator, and return the error code.
     Return None if no coordinator has that transaction open.
     """
     try:
-        session.authorize(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest())
+        session.authorize(rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest())
         if marker.transaction_result:
             raise InvalidArgument("WriteTxnMarkers can only abort a transaction; only its coordinator can commit it")
         query = transactions_pb2.ListTransactionsRequest(states=[OPEN, *ENDING])
-        for known in (await session.call(rpc.LIST_TRANSACTIONS, query)).transactions:
+        for known in (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions:
             if known.producer_id != marker.producer_id:
                 continue
             if known.state in ENDING:
                 return ErrorCode.CONCURRENT_TRANSACTIONS  # it is decided, and the marker is on its way
             if known.producer_epoch == marker.producer_epoch:
                 abort = transactions_pb2.AbortTransactionRequest(id=known.id)
-                await session.call(rpc.ABORT_TRANSACTION, abort)
+                await session.call(rpc_methods.ABORT_TRANSACTION, abort)
                 return ErrorCode.NONE
     except RaftmqError as error:
         return code_of(error)
@@ -185,7 +189,7 @@ async def _producers(session: Session, topic: str, index: int, only: int = 0) ->
     """Yield the producer states of a partition, or only that of one producer. This can raise RaftmqError."""
     query = broker_pb2.DescribeProducersRequest(topic=topic, partitions=[index], producer_id=only, page_size=PAGE)
     while True:
-        response = await session.call(rpc.DESCRIBE_PRODUCERS, query)
+        response = await session.call(rpc_methods.DESCRIBE_PRODUCERS, query)
         for producer in response.partitions[0].producers if response.partitions else ():
             yield _producer(producer)
         if not response.HasField("next"):
@@ -219,7 +223,7 @@ def _described(found: transactions_pb2.DescribeTransactionResponse) -> dict[str,
 
 
 async def _chosen(
-    found: Sequence[transactions_pb2.TransactionListing], request: requests.ListTransactions
+    found: Sequence[transactions_pb2.TransactionListing], request: request_types.ListTransactions
 ) -> list[transactions_pb2.TransactionListing]:
     """Filter transactions by the producer ids, duration and id pattern of a ListTransactions request.
 

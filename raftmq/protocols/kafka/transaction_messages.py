@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.protocols.kafka.api import Api, ApiKey
+from raftmq.protocols.kafka.api_keys import Api, ApiKey
 
 TRANSACTION_APIS = [
     Api(ApiKey.INIT_PRODUCER_ID, 0, 4, flexible_from=2, fields="""

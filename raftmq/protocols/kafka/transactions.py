@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftmq.core.transactions.transaction import ID_EXPIRED
 from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import requests
+    from raftmq.protocols.kafka import request_types
 
 
 PRODUCER_EPOCH_MAX = 2**15 - 1
@@ -51,7 +51,7 @@ def transaction_of(name: str | None, producer: Producer, *, enlisted: bool = Fal
 class TransactionHandlers:
     """Handles a producer's requests to its transaction coordinator. Any node accepts them."""
 
-    async def init_producer_id(self, request: requests.InitProducerId, version: int, session: Session) -> Response:
+    async def init_producer_id(self, request: request_types.InitProducerId, version: int, session: Session) -> Response:
         if request.transactional_id is not None:
             return await self._begin(request, version, session)
         wanted = broker_pb2.InitProducerRequest()
@@ -59,12 +59,12 @@ class TransactionHandlers:
         if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:
             wanted.producer_id, wanted.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            found = await session.call(rpc.INIT_PRODUCER, wanted)
+            found = await session.call(rpc_methods.INIT_PRODUCER, wanted)
         except RaftmqError as error:
             return {"error_code": code_of(error)}
         return {"producer_id": found.producer_id, "producer_epoch": found.producer_epoch}
 
-    async def _begin(self, request: requests.InitProducerId, version: int, session: Session) -> Response:
+    async def _begin(self, request: request_types.InitProducerId, version: int, session: Session) -> Response:
         begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id or "")
         timeout_ms = request.transaction_timeout_ms
         begin.timeout.FromMilliseconds(max(timeout_ms, TIMEOUT_MIN_MS) if timeout_ms > 0 else timeout_ms)
@@ -81,7 +81,7 @@ class TransactionHandlers:
         return {"producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
 
     async def add_partitions_to_txn(
-        self, request: requests.AddPartitionsToTxn, version: int, session: Session
+        self, request: request_types.AddPartitionsToTxn, version: int, session: Session
     ) -> Response:
         """Add either all of the partitions to the transaction, or none."""
         enlist = transactions_pb2.EnlistRequest(transaction=transaction_of(request.transactional_id, request))
@@ -92,7 +92,7 @@ class TransactionHandlers:
                 for partition in topic.partitions or ()
             )
             try:
-                session.authorize(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=topic.name))
+                session.authorize(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(topic=topic.name))
             except PermissionDenied:
                 forbidden.add(topic.name)
             except RaftmqError as error:
@@ -117,24 +117,26 @@ class TransactionHandlers:
             ]
         }
 
-    async def add_offsets_to_txn(self, request: requests.AddOffsetsToTxn, version: int, session: Session) -> Response:
+    async def add_offsets_to_txn(
+        self, request: request_types.AddOffsetsToTxn, version: int, session: Session
+    ) -> Response:
         enlist = transactions_pb2.EnlistRequest(
             transaction=transaction_of(request.transactional_id, request), groups=[request.group_id]
         )
         try:
-            session.authorize(rpc.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=request.group_id))
+            session.authorize(rpc_methods.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=request.group_id))
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
         return {"error_code": await _enlist(enlist, version, session)}
 
-    async def end_txn(self, request: requests.EndTxn, version: int, session: Session) -> Response:
+    async def end_txn(self, request: request_types.EndTxn, version: int, session: Session) -> Response:
         end = transactions_pb2.EndTransactionRequest(
             transaction=transaction_of(request.transactional_id, request),
             commit=request.committed,
             keep_epoch=version < NEW_EPOCH_FROM,
         )
         try:
-            ended = await session.call(rpc.END_TRANSACTION, end)
+            ended = await session.call(rpc_methods.END_TRANSACTION, end)
         except RaftmqError as error:
             return {"error_code": transaction_code(error, knows_fenced=version >= KNOWS_FENCED)}
         return {"producer_id": ended.producer_id, "producer_epoch": ended.producer_epoch}
@@ -147,17 +149,17 @@ async def _take_over(
     expired continues as a new producer.
     """
     try:
-        return await session.call(rpc.BEGIN_TRANSACTION, begin)
+        return await session.call(rpc_methods.BEGIN_TRANSACTION, begin)
     except FencedProducer as error:
         if ID_EXPIRED not in error.metadata:
             raise
     begin.producer_id = begin.producer_epoch = 0
-    return await session.call(rpc.BEGIN_TRANSACTION, begin)
+    return await session.call(rpc_methods.BEGIN_TRANSACTION, begin)
 
 
 async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: Session) -> ErrorCode:
     try:
-        await session.call(rpc.ENLIST, enlist)
+        await session.call(rpc_methods.ENLIST, enlist)
     except RaftmqError as error:
         return transaction_code(error, knows_fenced=version >= KNOWS_FENCED)
     return ErrorCode.NONE

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from raftmq.common.frozen import frozen
-from raftmq.core.metadata.features import CLUSTER_VERSION, supported
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, supported
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, invalid, shown
-from raftmq.protocols.sqs.fields import json_object
+from raftmq.protocols.sqs.request_parameters import json_object
 from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
 

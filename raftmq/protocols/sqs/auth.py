@@ -15,12 +15,12 @@ from typing import TypeVar
 from aiohttp import web
 
 from raftmq.common.auth.access_keys import UnknownKey, is_key_id
-from raftmq.common.auth.callers import Caller
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.principals import Caller
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import NotReady, Unauthenticated
-from raftmq.protocols.sqs.connections import Connection
-from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError
+from raftmq.protocols.sqs.http_server import Connection
+from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.signatures import Claim, Head, SigningKeys, claim_of, mismatch, string_to_sign
 
 T = TypeVar("T")

@@ -18,13 +18,13 @@ from raftmq.errors import RaftmqError
 from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs import query_protocol
 from raftmq.protocols.sqs.auth import RequestAuthenticator, target_of
-from raftmq.protocols.sqs.connections import Connection, HttpServer
-from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
-from raftmq.protocols.sqs.fields import Json, json_object, text
+from raftmq.protocols.sqs.http_server import Connection, HttpServer
 from raftmq.protocols.sqs.operations import OPERATIONS
-from raftmq.protocols.sqs.records import TRACE_MAX, new_id
+from raftmq.protocols.sqs.record_mapping import TRACE_MAX, new_id
+from raftmq.protocols.sqs.request_parameters import Json, json_object, text
 from raftmq.protocols.sqs.session import REGION, Session
+from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.sns import operations as sns
 
 _log = structlog.get_logger(__name__)

@@ -25,23 +25,23 @@ from contextlib import suppress
 
 import structlog
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.principals import Caller
+from raftmq.core.metadata.cross_protocol_queues import other_groups
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.metadata.shared_queues import other_groups
-from raftmq.core.records.header_seals import Seals
+from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.context import CALL_MS
-from raftmq.protocols.sqs import fields, records
+from raftmq.protocols.client_context import CALL_MS
+from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
-from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid, to_sqs_error
-from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.queues import counts_of, sources_of, visible
-from raftmq.protocols.sqs.sending import by_partition
+from raftmq.protocols.sqs.request_parameters import Json
+from raftmq.protocols.sqs.send_message import by_partition
 from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import RATE_MAX, Label, Move
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 
@@ -59,11 +59,11 @@ PAUSE_S = 1.0
 
 async def start_message_move_task(session: Session, params: Json) -> Json:
     source, destination = await _named(session, params, "SourceArn"), ""
-    per_s = fields.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
-    session.authorize(rpc.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
+    per_s = request_parameters.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
+    session.authorize(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
     if not sources_of(session, source):
         raise SqsError("InvalidParameterValue", "Source queue must be configured as a Dead Letter Queue.")
-    if fields.text(params, "DestinationArn"):
+    if request_parameters.text(params, "DestinationArn"):
         target = await _named(session, params, "DestinationArn")
         if target.name == source.name or target.is_fifo != source.is_fifo:
             raise invalid(
@@ -72,13 +72,13 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
                 "It must be a different queue of the same type (standard or FIFO) as the source.",
             )
         destination = target.name
-        session.authorize(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=destination))
+        session.authorize(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(topic=destination))
     counts = await counts_of(session, source)
     ends = await session.call(
-        rpc.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=source.name), group=only_group(source), retry=True
+        rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=source.name), group=only_group(source), retry=True
     )
     move = Move(
-        id=records.new_id(),
+        id=record_mapping.new_id(),
         status="RUNNING",
         started_ms=session.context.view.local_partitions.wall_ms(),
         until=tuple(one.high_watermark for one in sorted(ends.partitions, key=lambda one: one.partition)),
@@ -105,7 +105,7 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
 
 async def list_message_move_tasks(session: Session, params: Json) -> Json:
     source, results = await _named(session, params, "SourceArn"), []
-    for move in source.label.moves[: fields.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
+    for move in source.label.moves[: request_parameters.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
         is_running = move.status == "RUNNING"
         optional = {
             "TaskHandle": is_running and _handle(session, source, move),
@@ -127,22 +127,22 @@ async def list_message_move_tasks(session: Session, params: Json) -> Json:
 
 
 async def cancel_message_move_task(session: Session, params: Json) -> Json:
-    handle = fields.required(params, "TaskHandle")
+    handle = request_parameters.required(params, "TaskHandle")
     try:
-        named = fields.json_object(base64.b64decode(handle, validate=True)) or {}
+        named = request_parameters.json_object(base64.b64decode(handle, validate=True)) or {}
     except ValueError:
         named = {}
     if not name_in_arn(named.get("sourceArn")):
         raise invalid("TaskHandle", handle, "It is not the handle of a message move task.")
     source = await _named(session, named, "sourceArn")
-    session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
+    session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
     if (move := source.label.running) is None or move.id != named.get("taskId"):
         raise SqsError("ResourceNotFoundException", "Task does not exist, or is not running.", 404)
     return {"ApproximateNumberOfMessagesMoved": await _end(session, source, move, "CANCELLED")}
 
 
 async def _named(session: Session, params: Json, parameter: str) -> Queue:
-    arn = fields.required(params, parameter)
+    arn = request_parameters.required(params, parameter)
     if not (name := name_in_arn(arn)):
         raise invalid(parameter, arn, "It is not a queue ARN.")
     try:
@@ -295,14 +295,14 @@ class _Run:
             only_existing_group=True,
         )
         request.lease.FromSeconds(LEASE_S)
-        leased = (await session.call(rpc.RECEIVE, request, group=only_group(source), retry=True)).messages
+        leased = (await session.call(rpc_methods.RECEIVE, request, group=only_group(source), retry=True)).messages
         due = [message for message in leased if message.offset < _until(move, message.partition)]
         left = {message.token for message in leased}
         try:
             for destination, messages in _by_destination(move, due, session.seals).items():
                 await self._copy(session, source, move, destination, messages)
                 acks = queue_pb2.AckRequest(topic=source.name, group=GROUP, tokens=[one.token for one in messages])
-                await session.call(rpc.ACK, acks, group=only_group(source), retry=True)
+                await session.call(rpc_methods.ACK, acks, group=only_group(source), retry=True)
                 left.difference_update(acks.tokens)
                 self._context.messages["moved"] += len(messages)
         except (RaftmqError, SqsError):
@@ -317,7 +317,7 @@ class _Run:
     async def _release(self, source: Queue, tokens: set[bytes]) -> None:
         if tokens:
             request = queue_pb2.ReleaseRequest(topic=source.name, group=GROUP, tokens=sorted(tokens), undelivered=True)
-            await self._as_node.call(rpc.RELEASE, request, group=only_group(source), retry=True)
+            await self._as_node.call(rpc_methods.RELEASE, request, group=only_group(source), retry=True)
 
     async def _copy(
         self, session: Session, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
@@ -332,15 +332,17 @@ class _Run:
                 "UnsupportedOperation",
                 f"Other consumers of {name} would get these messages twice. Set it as DestinationArn to move anyway.",
             )
-        origin = records.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
+        origin = record_mapping.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
         copies, ids = [], []
         for message in messages:
             record, place = message.record, (message.partition, message.offset)
-            system = records.system_headers(record, session.seals, message.append_time_ms)
+            system = record_mapping.system_headers(record, session.seals, message.append_time_ms)
             copies.append(
-                records.moved(record, system, records.message_id(record, system, origin, *place), session.seals)
+                record_mapping.moved(
+                    record, system, record_mapping.message_id(record, system, origin, *place), session.seals
+                )
             )
-            ids.append(f"move {records.id_at(origin, *place)}")  # no deduplication id has a space
+            ids.append(f"move {record_mapping.id_at(origin, *place)}")  # no deduplication id has a space
         for partition, positions in by_partition(destination, copies, ids).items():
             request = broker_pb2.ProduceRequest(
                 topic=name,
@@ -348,7 +350,9 @@ class _Run:
                 records=[copies[at] for at in positions],
                 record_ids=[ids[at] for at in positions],
             )
-            await session.call(rpc.PRODUCE, request, group=destination.topic.partitions[partition].group, retry=True)
+            await session.call(
+                rpc_methods.PRODUCE, request, group=destination.topic.partitions[partition].group, retry=True
+            )
 
 
 def _until(move: Move, partition: int) -> int:
@@ -364,6 +368,6 @@ def _by_destination(
     """
     found: dict[str, list[queue_pb2.QueueMessage]] = {}
     for message in messages:
-        source = records.system_headers(message.record, seals, message.append_time_ms).get(records.SOURCE)
-        found.setdefault(move.destination or records.text_of(source) or "", []).append(message)
+        source = record_mapping.system_headers(message.record, seals, message.append_time_ms).get(record_mapping.SOURCE)
+        found.setdefault(move.destination or record_mapping.text_of(source) or "", []).append(message)
     return found

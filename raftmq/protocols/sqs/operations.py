@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from raftmq.protocols.sqs import move_tasks, queues, receiving, sending
+from raftmq.protocols.sqs import move_tasks, queues, receive_and_delete, send_message
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import Session
 
 Operation = Callable[[Session, Json], Awaitable[Json]]
@@ -32,13 +32,13 @@ OPERATIONS: Mapping[str, Operation] = {
     "ListQueueTags": queues.list_queue_tags,
     "TagQueue": queues.tag_queue,
     "UntagQueue": queues.untag_queue,
-    "SendMessage": sending.send_message,
-    "SendMessageBatch": sending.send_message_batch,
-    "ReceiveMessage": receiving.receive_message,
-    "DeleteMessage": receiving.delete_message,
-    "DeleteMessageBatch": receiving.delete_message_batch,
-    "ChangeMessageVisibility": receiving.change_message_visibility,
-    "ChangeMessageVisibilityBatch": receiving.change_message_visibility_batch,
+    "SendMessage": send_message.send_message,
+    "SendMessageBatch": send_message.send_message_batch,
+    "ReceiveMessage": receive_and_delete.receive_message,
+    "DeleteMessage": receive_and_delete.delete_message,
+    "DeleteMessageBatch": receive_and_delete.delete_message_batch,
+    "ChangeMessageVisibility": receive_and_delete.change_message_visibility,
+    "ChangeMessageVisibilityBatch": receive_and_delete.change_message_visibility_batch,
     "StartMessageMoveTask": move_tasks.start_message_move_task,
     "ListMessageMoveTasks": move_tasks.list_message_move_tasks,
     "CancelMessageMoveTask": move_tasks.cancel_message_move_task,

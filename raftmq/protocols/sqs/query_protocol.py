@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.protocols.sqs.errors import SqsError, shown
-from raftmq.protocols.sqs.fields import FORBIDDEN, Json
+from raftmq.protocols.sqs.request_parameters import FORBIDDEN, Json
 
 CONTENT_TYPE = "text/xml; charset=utf-8"
 PARAMETERS_MAX = 2_000

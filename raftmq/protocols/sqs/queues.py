@@ -8,19 +8,19 @@ from contextlib import suppress
 from functools import partial
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.rules import Resource
-from raftmq.core.metadata import shared_queues
-from raftmq.core.metadata.features import DUE_TIMES
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.core.metadata import cross_protocol_queues
+from raftmq.core.metadata.feature_gates import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.sqs import attributes, fields
+from raftmq.protocols.sqs import attributes, request_parameters
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import Session, only_group
 from raftmq.protocols.sqs.stored_attributes import Label, label_of
 from raftmq.settings import QueueSettings
@@ -49,8 +49,8 @@ async def create_queue(session: Session, params: Json) -> Json:
 
     Programs call this at every start, so an existing queue needs only the permission to describe it.
     """
-    name, given = fields.text(params, "QueueName"), fields.text_mapping(params, "Attributes")
-    tags = fields.text_mapping(params, "tags")
+    name, given = request_parameters.text(params, "QueueName"), request_parameters.text_mapping(params, "Attributes")
+    tags = request_parameters.text_mapping(params, "tags")
     is_seen = session.sees(Resource.TOPIC, name)
     await session.catch_up()
     topic = session.context.cluster.image.topics.get(name) if is_seen else None
@@ -111,7 +111,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
         request.message_id_window.FromMilliseconds(DEDUPLICATION_MS)
         request.message_id_window_count = DEDUPLICATION_IDS
     request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
-    await session.call(rpc.CREATE_TOPIC, request, retry=True)
+    await session.call(rpc_methods.CREATE_TOPIC, request, retry=True)
 
 
 async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
@@ -123,12 +123,12 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     image = session.context.cluster.image
     defaults = attributes.first_settings(is_fifo=_is_fifo(given), is_own=False)
     settings, label = _first(
-        session, topic.name, given, tags, shared_queues.joining_settings(image, topic, GROUP, defaults)
+        session, topic.name, given, tags, cross_protocol_queues.joining_settings(image, topic, GROUP, defaults)
     )
     before = label_of(topic.settings.sqs_settings)
     label = label.model_copy(update={"is_own": before.is_own, "was_deleted": before.was_deleted})
     group = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
-    session.authorize(rpc.SET_GROUP, group)
+    session.authorize(rpc_methods.SET_GROUP, group)
     attributes.check_topic_limits(topic, settings, given)
     if topic.settings.unused_ms:
         raise SqsError(
@@ -146,8 +146,8 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
         label = label.model_copy(update={"partitions": len(topic.partitions)})
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
-    await session.call(rpc.ALTER_TOPIC, alter, retry=True)
-    await session.call(rpc.SET_GROUP, group, retry=True)
+    await session.call(rpc_methods.ALTER_TOPIC, alter, retry=True)
+    await session.call(rpc_methods.SET_GROUP, group, retry=True)
     await _until_started(session, topic.name, settings)
 
 
@@ -158,7 +158,7 @@ async def _until_started(session: Session, name: str, settings: QueueSettings) -
     """
     if settings.start == "latest":
         request = queue_pb2.DescribeGroupRequest(topic=name, group=GROUP)
-        await session.elevated(privileged_calls.SQS_GROUP_START).call(rpc.DESCRIBE_GROUP, request, retry=True)
+        await session.elevated(privileged_calls.SQS_GROUP_START).call(rpc_methods.DESCRIBE_GROUP, request, retry=True)
 
 
 def _require_same(session: Session, queue: Queue, given: Mapping[str, str]) -> None:
@@ -189,7 +189,9 @@ def _check_dead_letters(session: Session, name: str, settings: QueueSettings) ->
 async def delete_queue(session: Session, params: Json) -> Json:
     """Delete a queue. Its topic is kept if it existed before the queue, or if other consumers still need it."""
     queue = await session.queue(params, fresh=True)
-    await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name, protocol=GROUP), retry=True)
+    await session.call(
+        rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name, protocol=GROUP), retry=True
+    )
     await session.catch_up()
     return {}
 
@@ -201,7 +203,9 @@ async def purge_queue(session: Session, params: Json) -> Json:
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
     request.forget_record_ids = queue.is_fifo and _version(session) >= DUE_TIMES
-    for partition in (await session.call(rpc.SEEK_GROUP, request, group=only_group(queue), retry=True)).partitions:
+    for partition in (
+        await session.call(rpc_methods.SEEK_GROUP, request, group=only_group(queue), retry=True)
+    ).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
     return {}
@@ -211,12 +215,16 @@ async def purge_queue(session: Session, params: Json) -> Json:
 
 
 async def get_queue_url(session: Session, params: Json) -> Json:
-    return {"QueueUrl": session.url((await session.queue_named(fields.required(params, "QueueName"), fresh=True)).name)}
+    return {
+        "QueueUrl": session.url(
+            (await session.queue_named(request_parameters.required(params, "QueueName"), fresh=True)).name
+        )
+    }
 
 
 async def list_queues(session: Session, params: Json) -> Json:
-    prefix = fields.text(params, "QueueNamePrefix")
-    session.authorize(rpc.LIST_TOPICS, admin_pb2.ListTopicsRequest())
+    prefix = request_parameters.text(params, "QueueNamePrefix")
+    session.authorize(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of queues from the controller")
@@ -249,7 +257,10 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
     """
-    size, token = fields.number(params, "MaxResults", 1, PAGE_MAX, None), fields.text(params, "NextToken")
+    size, token = (
+        request_parameters.number(params, "MaxResults", 1, PAGE_MAX, None),
+        request_parameters.text(params, "NextToken"),
+    )
     try:
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
@@ -266,7 +277,9 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
 
 async def counts_of(session: Session, queue: Queue) -> list[queue_pb2.QueueCounts]:
     request = queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP)
-    return list((await session.call(rpc.DESCRIBE_GROUP, request, group=only_group(queue), retry=True)).partitions)
+    return list(
+        (await session.call(rpc_methods.DESCRIBE_GROUP, request, group=only_group(queue), retry=True)).partitions
+    )
 
 
 def visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
@@ -282,7 +295,7 @@ def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
 
 
 async def get_queue_attributes(session: Session, params: Json) -> Json:
-    queue, wanted = await session.queue(params, fresh=True), set(fields.texts(params, "AttributeNames"))
+    queue, wanted = await session.queue(params, fresh=True), set(request_parameters.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
         raise attributes.unknown(min(unknown))
     found = attributes.describe(queue.settings, queue.label, session.arn)
@@ -296,7 +309,7 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
         numbers = visible(counts), _not_visible(counts, queue), sum(one.delayed for one in counts)
         found.update(zip(COUNTS, map(str, numbers), strict=True))
     elif not wanted.isdisjoint(OF_GROUP):
-        session.authorize(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP))
+        session.authorize(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP))
     found = {name: value for name, value in found.items() if name in wanted or "All" in wanted}
     return {"Attributes": found} if found else {}
 
@@ -307,10 +320,10 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
 
     Everything is validated first.
     """
-    queue, given = await session.queue(params, fresh=True), fields.text_mapping(params, "Attributes")
+    queue, given = await session.queue(params, fresh=True), request_parameters.text_mapping(params, "Attributes")
     if not given:
         raise missing("Attributes")
-    session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
+    session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
     attributes.check_topic_limits(queue.topic, queue.settings, given)
     had_dead_letters = bool(queue.settings.dead_letter_topic)
     changed = partial(attributes.changed, given=given, cluster_version=_version(session))
@@ -335,7 +348,7 @@ async def _return_dead_letters(session: Session, queue: Queue) -> None:
     """Redeliver the messages that were waiting to move to a dead-letter queue when the redrive policy was removed."""
     request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
     request.filter.reason = "TOO_MANY_DELIVERIES"
-    for partition in (await session.call(rpc.REDRIVE, request, group=only_group(queue), retry=True)).partitions:
+    for partition in (await session.call(rpc_methods.REDRIVE, request, group=only_group(queue), retry=True)).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
 
@@ -345,7 +358,7 @@ async def _set_group(session: Session, queue: Queue, settings: QueueSettings) ->
         topic=queue.name, group=GROUP, settings=settings_to_proto(settings), expected_version=queue.group.version
     )
     try:
-        await session.call(rpc.SET_GROUP, request, retry=True)
+        await session.call(rpc_methods.SET_GROUP, request, retry=True)
     except (UnknownTopic, UnknownQueueGroup) as error:
         if error.field != "settings.dead_letter_topic":
             raise
@@ -359,7 +372,7 @@ async def list_queue_tags(session: Session, params: Json) -> Json:
 
 
 async def tag_queue(session: Session, params: Json) -> Json:
-    queue, tags = await session.queue(params, fresh=True), fields.text_mapping(params, "Tags")
+    queue, tags = await session.queue(params, fresh=True), request_parameters.text_mapping(params, "Tags")
     if not tags:
         raise missing("Tags")
     await session.relabel(queue, lambda label: attributes.with_tags(label, label.tags | tags, queue.name))
@@ -367,7 +380,7 @@ async def tag_queue(session: Session, params: Json) -> Json:
 
 
 async def untag_queue(session: Session, params: Json) -> Json:
-    queue, keys = await session.queue(params, fresh=True), set(fields.texts(params, "TagKeys"))
+    queue, keys = await session.queue(params, fresh=True), set(request_parameters.texts(params, "TagKeys"))
     if not keys:
         raise attributes.bad_tag_keys()
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
-from raftmq.core.records.header_seals import Seals
+from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import NotReady, UnexpectedVersion
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.protocols.context import ClientContext
-from raftmq.protocols.sqs import fields
+from raftmq.protocols.client_context import ClientContext
+from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, name_in_url, queue_in
-from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import no_such_queue
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.request_parameters import Json
+from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import Label
 from raftmq.v1 import admin_pb2
 
@@ -85,7 +85,7 @@ class Session(ClientContext):
 
     async def queue(self, params: Json, *, fresh: bool = False) -> Queue:
         """Return the queue that the request's `QueueUrl` names, or raise SqsError or RaftmqError."""
-        return await self.queue_named(name_in_url(fields.required(params, "QueueUrl")), fresh=fresh)
+        return await self.queue_named(name_in_url(request_parameters.required(params, "QueueUrl")), fresh=fresh)
 
     async def queue_named(self, name: str, *, fresh: bool = False) -> Queue:
         """Return a queue, or raise SqsError or RaftmqError.
@@ -94,7 +94,7 @@ class Session(ClientContext):
         error as a missing one.
         """
         cluster = self.context.cluster
-        self.authorize(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
+        self.authorize(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
         found = None if fresh else queue_in(cluster.image, name)
         if found is None:
             await self.catch_up()
@@ -116,11 +116,11 @@ class Session(ClientContext):
                 name=queue.name, sqs_settings=label.text, expected_version=queue.topic.version
             )
             try:
-                await self.call(rpc.ALTER_TOPIC, request, retry=True)
+                await self.call(rpc_methods.ALTER_TOPIC, request, retry=True)
                 return
             except UnexpectedVersion:
                 queue = await self.again(queue)
-        self.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
+        self.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
 
     async def again(self, queue: Queue) -> Queue:
         """Reload `queue` after a concurrent change. This can raise SqsError or RaftmqError."""

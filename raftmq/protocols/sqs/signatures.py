@@ -19,7 +19,7 @@ from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from urllib.parse import quote
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.query_protocol import pairs
 

@@ -12,13 +12,13 @@ from aiohttp import web
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.principals import Caller
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker import CallDispatcher
-from raftmq.node.broker.rpc import Rpc
+from raftmq.node.broker.rpc_methods import Rpc
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.replica.resource_limits import Share
-from raftmq.protocols.context import ClientContext
+from raftmq.protocols.client_context import ClientContext
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames

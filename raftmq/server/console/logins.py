@@ -6,10 +6,10 @@ import json
 
 from aiohttp import web
 
-from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
 from raftmq.server.observe.endpoints import NO_STORE
@@ -88,7 +88,9 @@ class Logins:
         token, response = request.cookies.get(name, ""), web.json_response({}, headers=NO_STORE)
         try:
             caller = Caller.user(calls.authenticator.session(token).name)
-            await self._gateway.client(request, caller).call(rpc.LOGOUT, access_pb2.LogoutRequest(token=token), CALL_MS)
+            await self._gateway.client(request, caller).call(
+                rpc_methods.LOGOUT, access_pb2.LogoutRequest(token=token), CALL_MS
+            )
         except Unauthenticated:
             pass  # there is no session, or it has ended
         except RaftmqError as error:

@@ -10,21 +10,21 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from raftmq.common.auth.rules import rule_to_proto
+from raftmq.common.auth.acl_rules import rule_to_proto
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
-from raftmq.config.locations import ConfigError
+from raftmq.config.default_paths import ConfigError
+from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, compiled, validated
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
-from raftmq.core.metadata.shared_queues import AMQP
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.protocols.amqp.topology import queue_creation
-from raftmq.server.definitions.rabbitmq import exports
+from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.plan import Plan, plans_of
-from raftmq.server.definitions.resources import (
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, plans_of
+from raftmq.server.definitions.resource_loader import (
     Identity,
     Resource,
     acl_identities,
@@ -48,11 +48,11 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     except (OSError, ValueError, RecursionError):
         return load_resources(file)
     # raftmq's format has mappings under the keys that the two formats share.
-    keys = exports.Definitions.model_fields
+    keys = export_schema.Definitions.model_fields
     if not isinstance(document, dict) or not any(isinstance(document.get(key), list) for key in keys):
         return load_resources(file)
     try:
-        definitions = exports.validated(document)
+        definitions = export_schema.validated(document)
         vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
         plans, access = plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)
         resources = [resource for plan in plans for resource in _topology(plan)]
@@ -71,7 +71,7 @@ def _topology(plan: Plan) -> Iterator[Resource]:
     vhost = plan.vhost.name
     if plan.vhost != DEFAULT_VHOST:
         creation = admin_pb2.CreateVirtualHostRequest(name=vhost)
-        yield Resource(f"virtual host {vhost}", ("vhost", vhost), rpc.CREATE_VIRTUAL_HOST, fixed(creation))
+        yield Resource(f"virtual host {vhost}", ("vhost", vhost), rpc_methods.CREATE_VIRTUAL_HOST, fixed(creation))
     for policy in plan.policies:
         try:
             request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(validated(policy))), only_new=True)
@@ -79,12 +79,14 @@ def _topology(plan: Plan) -> Iterator[Resource]:
             raise ValueError(f"policy {policy.name}: {error}") from None
         identity, settings = ("policy", vhost, policy.name, policy.is_operator), policy_settings(request.policy)
         conflict = partial(_policy_conflict, plan, policy)
-        yield Resource(f"policy {policy.name} in {vhost}", identity, rpc.SET_POLICY, fixed(request), settings, conflict)
+        yield Resource(
+            f"policy {policy.name} in {vhost}", identity, rpc_methods.SET_POLICY, fixed(request), settings, conflict
+        )
     plan.leave_policies_to_cluster()
     for key, queue in plan.queues.items():
         create = partial(queue_creation, key, queue.declared)
         yield Resource(
-            f"queue {key}", ("topic", key), rpc.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
+            f"queue {key}", ("topic", key), rpc_methods.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
         )
     for key, exchange in plan.exchanges.items():
         kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
@@ -92,10 +94,12 @@ def _topology(plan: Plan) -> Iterator[Resource]:
             name=key, kind=kind, alternate_exchange=exchange.alternate, label=exchange.declared.label, brief=True
         )
         settings = exchange_settings(kind, exchange.alternate)
-        yield Resource(f"exchange {key}", ("exchange", key), rpc.DECLARE_EXCHANGE, fixed(declaration), settings)
+        yield Resource(f"exchange {key}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, fixed(declaration), settings)
     for (source, binding), bound in plan.bindings.items():
         bind = exchanges_pb2.BindRequest(exchange=source, binding=wire_binding(binding), brief=True)
-        yield Resource(f"binding {bound} in {vhost}", binding_identity(source, bind.binding), rpc.BIND, fixed(bind))
+        yield Resource(
+            f"binding {bound} in {vhost}", binding_identity(source, bind.binding), rpc_methods.BIND, fixed(bind)
+        )
 
 
 def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identity]) -> str:
@@ -135,10 +139,12 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
         if user.make_verifiers is not None:
             conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))
             create = partial(_user_request, name, user.make_verifiers)
-            yield Resource(f"user {name}", ("user", name), rpc.SET_USER, create, conflict=conflict)
+            yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, create, conflict=conflict)
         if rules:
             request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
-            yield Resource(f"ACLs for {name}", ("acls", *planned), rpc.ADD_RULES, fixed(request), conflict=conflict)
+            yield Resource(
+                f"ACLs for {name}", ("acls", *planned), rpc_methods.ADD_RULES, fixed(request), conflict=conflict
+            )
 
 
 def _user_request(

@@ -8,13 +8,13 @@ from functools import partial
 
 import structlog
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.errors import RaftmqError
-from raftmq.node.assembly import NodeCore
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.context import ClientContext
-from raftmq.server.definitions.applying import State, apply_resources
-from raftmq.server.definitions.resources import Resource
+from raftmq.node.wiring import NodeCore
+from raftmq.protocols.client_context import ClientContext
+from raftmq.server.definitions.apply import State, apply_resources
+from raftmq.server.definitions.resource_loader import Resource
 
 PAUSE_FIRST_S = 0.25
 PAUSE_MAX_S = 60.0

@@ -11,17 +11,17 @@ from collections.abc import Collection
 from operator import itemgetter
 
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, queue_type
-from raftmq.core.metadata.shared_queues import AMQP
 from raftmq.errors import Unavailable
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.monitoring.paging import ROWS_MAX
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.amqp.declarations import from_label
 from raftmq.protocols.amqp.durable_queues import declared_of
-from raftmq.server.management.listing import listed
-from raftmq.server.management.view import ClusterView, Row, only
+from raftmq.server.management.cluster_view import ClusterView, Row, only
+from raftmq.server.management.pagination import listed
 from raftmq.v1 import monitoring_pb2, queue_pb2
 
 COUNTS = ("messages", "messages_ready", "messages_unacknowledged")
@@ -54,7 +54,7 @@ async def queue_rows(view: ClusterView, name: str = "") -> list[Row]:
     rows = await _durable(view, view.vhost.broker_name(name) if name else "")
     if not (name and rows):
         request = queue_pb2.ListTemporaryQueuesRequest(name_contains=name)
-        for queue in (await view.client.call(rpc.LIST_TEMPORARY_QUEUES, request)).queues:
+        for queue in (await view.client.call(rpc_methods.LIST_TEMPORARY_QUEUES, request)).queues:
             vhost = VirtualHost(queue.vhost)
             if vhost.prefix in view.vhosts and name in ("", queue.name):
                 rows.append(_transient_row(view, vhost, queue))
@@ -66,7 +66,7 @@ async def _durable(view: ClusterView, topic: str) -> list[Row]:
     groups: list[monitoring_pb2.QueueActivity] = []
     silent: set[int] = set()
     while True:
-        response = await view.client.call(rpc.LIST_QUEUE_ACTIVITY, request)
+        response = await view.client.call(rpc_methods.LIST_QUEUE_ACTIVITY, request)
         groups += response.queues
         silent.update(response.silent_node_ids)
         request.skip += ROWS_MAX

@@ -18,12 +18,12 @@ from aiohttp import web
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc
-from raftmq.protocols.context import ClientContext
+from raftmq.node.broker import rpc_methods
+from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
 from raftmq.server.management import queues, status, topology
-from raftmq.server.management.listing import encoded, listed, with_columns
-from raftmq.server.management.view import ApiError, ClusterView, Row, only
+from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, only
+from raftmq.server.management.pagination import encoded, listed, with_columns
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames, is_private
@@ -176,7 +176,7 @@ class ManagementApi:
         if core is None or not parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
         client = ClientContext(core.dispatcher, parts.counts, request.remote or "", await caller_of(request, parts))
-        usable = await client.call(rpc.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
+        usable = await client.call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
         vhosts = {one.prefix: VirtualHost(one.name) for one in usable.virtual_hosts}
         return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)
 

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from raftmq.common.ids import NodeId
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.raft.membership import majority
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.monitoring.paging import ROWS_MAX
-from raftmq.node.interfaces import DiskLevel
+from raftmq.node.io_interfaces import DiskLevel
 from raftmq.protocols.amqp.connection import RABBITMQ_VERSION
+from raftmq.server.management.cluster_view import ApiError, ClusterView, Row
 from raftmq.server.management.queues import COUNTS, queue_rows
 from raftmq.server.management.topology import PRODUCT, exchange_rows
-from raftmq.server.management.view import ApiError, ClusterView, Row
 from raftmq.v1 import cluster_pb2, connections_pb2
 
 CONFIRM_MS = 3_000
@@ -33,8 +33,8 @@ async def overview(view: ClusterView) -> Row:
     totals = {"queues": len(queues), "exchanges": len(await exchange_rows(view))}
     totals["consumers"] = sum(queue.get("consumers", 0) for queue in queues)
     request = connections_pb2.ListConnectionsRequest(protocol="amqp", limit=1)
-    if view.client.may(rpc.LIST_CONNECTIONS, request):
-        totals["connections"] = (await view.client.call(rpc.LIST_CONNECTIONS, request)).total
+    if view.client.may(rpc_methods.LIST_CONNECTIONS, request):
+        totals["connections"] = (await view.client.call(rpc_methods.LIST_CONNECTIONS, request)).total
     rates = [queue["message_stats"] for queue in queues if "message_stats" in queue]
     return {
         **PRODUCT,
@@ -59,7 +59,7 @@ async def vhost_rows(view: ClusterView) -> list[Row]:
 
 
 async def node_rows(view: ClusterView) -> list[Row]:
-    view.client.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
+    view.client.authorize(rpc_methods.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
     return [
         {"name": view.node_name(number), "running": not node.fenced, "disk_free_alarm": _has_disk_alarm(view, number)}
         for number, node in sorted(view.image.nodes.items())
@@ -75,7 +75,7 @@ async def connection_rows(view: ClusterView) -> list[Row]:
     request = connections_pb2.ListConnectionsRequest(protocol="amqp", limit=ROWS_MAX, sort_by="id")
     found: dict[str, connections_pb2.Connection] = {}
     while True:
-        response = await view.client.call(rpc.LIST_CONNECTIONS, request)
+        response = await view.client.call(rpc_methods.LIST_CONNECTIONS, request)
         found |= {connection.id: connection for connection in response.connections}
         request.skip += ROWS_MAX
         if request.skip >= response.total:

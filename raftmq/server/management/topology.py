@@ -7,19 +7,19 @@ from contextlib import suppress
 from operator import itemgetter
 from urllib.parse import quote_plus
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import prefix_of
+from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.exchanges import SNS, Binding
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import find
-from raftmq.core.metadata.shared_queues import AMQP
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
-from raftmq.protocols.amqp import fields
+from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.server.management.view import ClusterView, Row
+from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.v1 import admin_pb2
 from raftmq.version import __version__
 
@@ -115,7 +115,7 @@ def _header_value(value: bytes) -> object:
     """
     if value.startswith(b"\0"):
         with suppress(AmqpError, ValueError, LookupError):
-            return fields.value_of(value[1:]) if value[1:] else ""
+            return field_tables.value_of(value[1:]) if value[1:] else ""
     return value.decode(errors="replace") or "undefined"
 
 
@@ -130,7 +130,7 @@ async def policy_rows(view: ClusterView, *, is_operator: bool = False) -> list[R
             "definition": json.loads(policy.definition),
             "priority": policy.priority,
         }
-        for policy in (await view.client.call(rpc.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies
+        for policy in (await view.client.call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies
         if policy.vhost in names and policy.is_operator == is_operator
     ]
 

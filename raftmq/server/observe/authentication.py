@@ -5,10 +5,10 @@ from __future__ import annotations
 from aiohttp import web
 
 from raftmq.common.auth.audit import client_address
-from raftmq.common.auth.callers import Caller, by_certificate
+from raftmq.common.auth.principals import Caller, by_certificate
 from raftmq.common.tls import node_name
 from raftmq.errors import NotReady, Unauthenticated
-from raftmq.node.net.listener_profile import current_listener
+from raftmq.node.net.listener_info import current_listener
 from raftmq.server.observe.node_components import NodeParts
 
 

@@ -13,9 +13,9 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
 from prometheus_client.registry import CollectorRegistry
 
-from raftmq.common.auth.callers import ANONYMOUS, CallerKind
-from raftmq.common.auth.rules import Operation, Resource
-from raftmq.common.processes import node_of_directory
+from raftmq.common.auth.acl_rules import Operation, Resource
+from raftmq.common.auth.principals import ANONYMOUS, CallerKind
+from raftmq.common.process_layout import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.server.observe import health, metrics

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftmq.common.frozen import frozen
-from raftmq.node.interfaces import DiskLevel
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.node.io_interfaces import DiskLevel
 
 SYNC_TIMEOUT_S = 10.0
 """The disk counts as hung if a write or sync takes longer. The node acknowledges nothing meanwhile."""

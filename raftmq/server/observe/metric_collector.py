@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import Role
-from raftmq.node.assembly import NodeCore
 from raftmq.node.broker.cluster_service import SILENCE_MAX_MS
 from raftmq.node.broker.group_admin import SERIES_MAX
 from raftmq.node.broker.monitoring.rate_sampler import by_topic
-from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.io_driver import Driver
 from raftmq.node.replica.leader.depth_limits import Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.replica import Replica
 from raftmq.node.transport.server import InboundStats
 from raftmq.node.transport.transport import GrpcTransport
+from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics, mirror_metrics, queue_metrics
 from raftmq.server.observe.health import ready
 from raftmq.server.observe.metrics import Readings
@@ -26,8 +26,8 @@ from raftmq.server.observe.node_components import NodeParts
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
-    from raftmq.protocols.sqs.front_end import SqsFrontEnd
+    from raftmq.protocols.amqp.server import AmqpFrontEnd
+    from raftmq.protocols.sqs.server import SqsFrontEnd
 
 
 def collect(observed: NodeParts) -> Readings:

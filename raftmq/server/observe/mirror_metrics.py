@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.node.assembly import NodeCore
+from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics
 from raftmq.server.observe.metrics import Readings
 

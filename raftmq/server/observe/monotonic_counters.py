@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from operator import add, itemgetter, sub
 
 from raftmq.common.ids import GroupId, LogIndex, QueueId, Term
-from raftmq.core.partition.queues.group import QueueCounter as Tally
+from raftmq.core.partition.queues.delivery_state import QueueCounter as Tally
 from raftmq.node.replica.replica import Replica
 
 OUTCOMES = tuple(counter for counter in Tally if counter not in (Tally.DELIVERED, Tally.HIDDEN))

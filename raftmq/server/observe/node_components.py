@@ -8,22 +8,22 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.config import NodeConfig
-from raftmq.node.assembly import NodeCore
 from raftmq.node.controller.cluster_bootstrap import Formation
-from raftmq.node.interfaces import DiskLevel, StoreIdentity
+from raftmq.node.io_interfaces import DiskLevel, StoreIdentity
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.io_driver import Driver
 from raftmq.node.replica.resource_limits import SpaceWatch
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
+from raftmq.node.wiring import NodeCore
 from raftmq.server.observe.health import NodeState, ready
 from raftmq.server.observe.monotonic_counters import MonotonicCounters
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
-    from raftmq.protocols.sqs.front_end import SqsFrontEnd
+    from raftmq.protocols.amqp.server import AmqpFrontEnd
+    from raftmq.protocols.sqs.server import SqsFrontEnd
 
 
 @dataclass(slots=True)

@@ -18,5 +18,5 @@ A verdict rests on three rules:
 * *The history is kept*, and can be checked again by a later version with ``raftmq chaos check FOLDER``.
 
 The package uses only the client and the configuration. The exception is ``faulty_node``, which runs inside a node and
-wraps its frame receiver and its store. The caller provides the processes (``history.launcher.Processes``).
+wraps its frame receiver and its store. The caller provides the processes (``history.cluster_launcher.Processes``).
 """

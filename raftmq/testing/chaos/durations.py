@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
-from raftmq.common.schema import TIME_UNITS_MS
+from raftmq.common.settings_schema import TIME_UNITS_MS
 
 _DURATION = re.compile(rf"^(-?[0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(TIME_UNITS_MS)})$")
 

@@ -11,15 +11,24 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos import disks, faults, final_read, observer, proxies, shim, topology, workloads
+from raftmq.testing.chaos import (
+    cluster_monitor,
+    disk_mounts,
+    faults,
+    final_readback,
+    proxies,
+    shim,
+    topology,
+    workloads,
+)
 from raftmq.testing.chaos.application.runner import Application
+from raftmq.testing.chaos.cluster_setup import Settings as Settings
+from raftmq.testing.chaos.cluster_setup import start_cluster
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
 from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, Targeted
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.startup import Settings as Settings
-from raftmq.testing.chaos.startup import start_cluster
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.verdict import (
     EXPERIMENT_FILE,
@@ -32,9 +41,9 @@ from raftmq.testing.chaos.verdict import (
     judge,
     with_role_checked,
 )
-from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import History
-from raftmq.testing.history.recording import Recorder, load
+from raftmq.testing.history.jsonl_recorder import Recorder, load
 
 DRAIN_SECONDS = 90.0
 """The time to wait for outstanding sends. It is longer than any delivery timeout."""
@@ -125,9 +134,9 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
     filled = {plan.target for plan in experiment.faults if isinstance(plan, DiskFull)}
     for node in built.nodes if powered else sorted(filled):
         directory = built.config.node(node).data_directory
-        if reason := (disks.mount_image if powered else disks.mount_small)(directory):
+        if reason := (disk_mounts.mount_image if powered else disk_mounts.mount_small)(directory):
             return reason
-        stack.callback(disks.unmount, directory)
+        stack.callback(disk_mounts.unmount, directory)
     return ""
 
 
@@ -191,9 +200,9 @@ class _Run:
 
     async def _watch(self) -> None:
         async with asyncio.TaskGroup() as watchers:
-            watchers.create_task(observer.watch_machine(self.arena.processes, self.recorder))
+            watchers.create_task(cluster_monitor.watch_machine(self.arena.processes, self.recorder))
             if "growth" in self.experiment.properties:
-                watchers.create_task(observer.watch_usage(self.arena.processes, self.recorder))
+                watchers.create_task(cluster_monitor.watch_usage(self.arena.processes, self.recorder))
 
     async def _under_load(self, load: Load) -> None:
         experiment, arena, view = self.experiment, self.arena, self.view
@@ -210,7 +219,7 @@ class _Run:
         # By then the connections are open, and no fault is active yet.
         begins = [occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.seed)]
         asyncio.get_running_loop().call_later(
-            min([MEASURED_AT_S, *begins]), observer.write_resources, arena.processes, self.recorder
+            min([MEASURED_AT_S, *begins]), cluster_monitor.write_resources, arena.processes, self.recorder
         )
         view.ends_s = self.recorder.now_us / 1e6 + experiment.duration + experiment.settle
         view.phase = "load and faults"
@@ -232,9 +241,9 @@ class _Run:
     async def _last_reading(self, load: Load) -> None:
         self.view.phase = "final read"
         self.view.note("wait until the replicas are identical, and read all records")
-        for message, late in await final_read.read_out(self.arena, load):
+        for message, late in await final_readback.read_out(self.arena, load):
             self._amiss(message, late=late)
-        observer.write_resources(self.arena.processes, self.recorder)
+        cluster_monitor.write_resources(self.arena.processes, self.recorder)
 
     async def _drain(self, load: Load) -> None:
         """Wait until all client operations finish or time out, and then until workers and consumers catch up."""
@@ -246,9 +255,9 @@ class _Run:
                 f"{task.get_name()} was still waiting for a response {DRAIN_SECONDS:.0f} s after the load ended",
                 late=True,
             )
-        await final_read.wait_drained(self.arena, load)
+        await final_readback.wait_drained(self.arena, load)
         await _end_all(load.working)
-        await final_read.wait_consumed(self.arena, load)
+        await final_readback.wait_consumed(self.arena, load)
         await _end_all([*load.tasks, *load.endless])
 
     def _amiss(self, message: str, *, late: bool) -> None:

@@ -13,9 +13,9 @@ from typing import Annotated, Any, Literal, NamedTuple, Self, get_args
 from pydantic import Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
-from raftmq.config.checking import line_of
-from raftmq.config.key_tree import suggestion
-from raftmq.config.reading import compose, parse_yaml
+from raftmq.config.key_lookup import suggestion
+from raftmq.config.loader import compose, parse_yaml
+from raftmq.config.validation import line_of
 from raftmq.testing.chaos.application.schema import ApplicationPlan
 from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
 from raftmq.testing.chaos.fault_schema import (

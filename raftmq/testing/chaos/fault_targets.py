@@ -11,15 +11,15 @@ from pathlib import Path
 from raftmq.client import Client
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.application.runner import Application
+from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.fault_schema import Role, Targeted
 from raftmq.testing.chaos.node_faults import Frames
-from raftmq.testing.chaos.observer import Observer
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Launcher, Topology
-from raftmq.testing.chaos.workers import WorkerProcesses
-from raftmq.testing.history.launcher import Processes
+from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
+from raftmq.testing.history.cluster_launcher import Processes
 
 TOPIC = "records"
 """The topic that the workloads use."""

@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary
 
 from raftmq.common.ids import BootCount, GroupId, NodeId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Channel,
     Frame,
     PeerInfo,
@@ -42,7 +42,7 @@ from raftmq.node.interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.transport.server import ForwardHandler, IdentifyHandler, PeerServer
 from raftmq.testing.chaos.node_faults import VARIABLE, Count, Order, SharedCounters, Write, is_marked
 

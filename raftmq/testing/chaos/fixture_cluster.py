@@ -11,15 +11,15 @@ from rich.console import Console
 
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.testing.chaos import faults, proxies
+from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cluster
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_schema import Cut, FaultPlan, Kill, Pause
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.startup import START_SECONDS, Settings, start_cluster
 from raftmq.testing.chaos.topology import Launch
 from raftmq.testing.chaos.verdict import HISTORY_FILE
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 _EXPERIMENT = Experiment(name="pytest", shows="", faults=(Cut(fault="cut", at=0),))
 """A placeholder experiment. Its `cut` fault makes the nodes start with the message layer if there is no

@@ -11,8 +11,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from raftmq.testing.chaos.observer import Observer
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.chaos.cluster_monitor import Observer
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 EVENTS_SHOWN = 8
 

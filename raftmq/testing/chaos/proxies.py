@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from raftmq.testing.history.launcher import HOST, free_ports
+from raftmq.testing.history.cluster_launcher import HOST, free_ports
 
 if TYPE_CHECKING:
     from toxiproxy import Proxy

@@ -15,10 +15,10 @@ from collections.abc import Iterable
 from pydantic import BaseModel
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.fault_schema import Role
 from raftmq.testing.chaos.log_tail import LogTail
-from raftmq.testing.chaos.observer import Observer
-from raftmq.testing.history.launcher import Processes
+from raftmq.testing.history.cluster_launcher import Processes
 
 CONTROLLER = "/0"
 """The name of the controller's Raft group among the partitions."""

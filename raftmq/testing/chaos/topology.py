@@ -8,15 +8,15 @@ from itertools import permutations, product
 from pathlib import Path
 from typing import Protocol
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, Defaults, Timeouts
 from raftmq.config.certificates import closed
-from raftmq.config.locations import OVERRIDE_PREFIX
+from raftmq.config.default_paths import OVERRIDE_PREFIX
 from raftmq.config.models import ADMIN_FILE
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
-from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports
+from raftmq.testing.history.cluster_launcher import HOST, Processes, entry, free_ports
 
 PROTOCOLS = ("kafka", "amqp", "sqs")
 

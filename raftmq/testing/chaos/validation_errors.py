@@ -9,8 +9,8 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from raftmq.config.key_tree import item_type, keys_of, suggestion
-from raftmq.config.reading import explain
+from raftmq.config.key_lookup import item_type, keys_of, suggestion
+from raftmq.config.loader import explain
 
 Location = tuple[int | str, ...]
 Variants = Mapping[str, Mapping[str, type[BaseModel]]]

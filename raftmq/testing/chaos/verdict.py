@@ -19,10 +19,10 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.raft_roles import RoleProof
-from raftmq.testing.history import properties, recording
+from raftmq.testing.history import jsonl_recorder, properties
 from raftmq.testing.history.history import History, Outcome
 from raftmq.testing.history.properties import application, availability, elections, latency, liveness
 from raftmq.testing.history.properties.recovery_limits import Bounds
@@ -147,7 +147,7 @@ def judge_folder(folder: Path) -> tuple[Verdict, History]:
     """Check a finished run again from its folder. Raises OSError or ValueError if its files are unreadable."""
     experiment = Experiment.model_validate_json((folder / EXPERIMENT_FILE).read_text())
     faults = [json.loads(line) for line in (folder / FAULTS_FILE).read_text().splitlines()]
-    events = recording.load(folder / HISTORY_FILE)
+    events = jsonl_recorder.load(folder / HISTORY_FILE)
     return judge(experiment, events, faults), events
 
 

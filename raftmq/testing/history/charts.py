@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from html import escape
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history.statistics import Point
 
 WIDTH, PANEL_HEIGHT = 860, 240

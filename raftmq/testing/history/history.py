@@ -2,8 +2,8 @@
 
 The checks in ``properties`` run against it.
 
-``recording.py`` writes a history as JSON lines and reads it. Operations are stored in columns of 64-bit numbers, so
-that ten million operations fit in memory. Times are microseconds since the run began, by a single monotonic clock.
+``jsonl_recorder.py`` writes a history as JSON lines and reads it. Operations are stored in columns of 64-bit numbers,
+so that ten million operations fit in memory. Times are microseconds since the run began, by a single monotonic clock.
 """
 
 from __future__ import annotations

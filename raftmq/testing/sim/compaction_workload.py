@@ -12,16 +12,16 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
-from raftmq.node.assembly import NodeCore
-from raftmq.testing.sim.oracle import Keyed, KeyedRead
+from raftmq.node.wiring import NodeCore
+from raftmq.testing.sim.client_history import Keyed, KeyedRead
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.plan import Plan
+    from raftmq.testing.sim.scenario_generator import Plan
     from raftmq.testing.sim.world.cluster import SimCluster
 
 PRICES = "prices"

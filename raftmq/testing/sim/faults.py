@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1.transactions_pb2 import TransactionEnd
-from raftmq.node.controller.disk_epochs import EPOCHS_KEY, EpochsRow
+from raftmq.node.controller.disk_rollback_detection import EPOCHS_KEY, EpochsRow
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.storage.memory_store import Disk
 from raftmq.testing.sim.overload import Overload
-from raftmq.testing.sim.plan import KINDS, Step
+from raftmq.testing.sim.scenario_generator import KINDS, Step
 from raftmq.testing.sim.world.disk import DiskSpeed
 from raftmq.testing.sim.world.network import Cut
 from raftmq.testing.sim.world.node import NodeProcess, SimNode

@@ -18,9 +18,9 @@ from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
-from raftmq.node.controller.operation_driver import Operations
+from raftmq.node.controller.reassignment_driver import Operations
 from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.testing.sim.plan import MEMBER_KINDS, Step
+from raftmq.testing.sim.scenario_generator import MEMBER_KINDS, Step
 from raftmq.testing.sim.world.node import PEER_PORT
 
 if TYPE_CHECKING:
@@ -33,7 +33,8 @@ AGAIN_MICROS = 300_000
 
 
 class Members:
-    """Runs a plan's membership changes (``plan.MEMBER_KINDS``). ``fired`` counts those that started, by kind."""
+    """Runs a plan's membership changes (``scenario_generator.MEMBER_KINDS``). ``fired`` counts those that started, by
+    kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import GroupId, Term
+from raftmq.testing.sim.client_history import Answer
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.oracle import Answer
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from raftmq.common.ids import QueueId, Term
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.codec import read_settles
+from raftmq.core.partition.queues.command_codec import read_settles
+from raftmq.core.partition.queues.command_handlers import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.core.partition.queues.commands import (
     Cancel,
     Cause,
@@ -42,17 +42,17 @@ from raftmq.core.partition.queues.commands import (
     Sweep,
     Swept,
 )
-from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
-from raftmq.core.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
+from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION
-from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.headers import DEAD_LETTER_PREFIX
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.testing.history.history import ENDED, FOREIGN, Left, Outcome, Queue
+from raftmq.testing.sim.client_history import Partition
 from raftmq.testing.sim.lease_model import HeldLeases
-from raftmq.testing.sim.oracle import Partition
 from raftmq.testing.sim.queue_workload import QueuePlan
-from raftmq.testing.sim.retention_plan import stored
+from raftmq.testing.sim.retention_scenario import stored
 from raftmq.v1 import types_pb2
 
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
+from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.sim import queue_workload
-from raftmq.testing.sim.oracle import Answer
+from raftmq.testing.sim.client_history import Answer
 from raftmq.testing.sim.queue_model import judged, letters_in, lives
 from raftmq.testing.sim.queue_workload import LETTERS, QueuePlan, WorkerFault
-from raftmq.testing.sim.retention_plan import FOREVER
+from raftmq.testing.sim.retention_scenario import FOREVER
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.network import Cut
 from raftmq.testing.sim.world.process import WALL_START_MS, Process

@@ -20,13 +20,13 @@ from raftmq.client.queue import QueueWorker
 from raftmq.client.queue_admin import QueueSettings
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.types import ConsumedRecord
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Outcome as Applied
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.history.history import FOREIGN, Delivery, Outcome, Queue, Settlement
-from raftmq.testing.sim.ack_and_publish import ResultPlan, ResultPublisher, draw_results, is_result, settlement
-from raftmq.testing.sim.oracle import Partition, named
+from raftmq.testing.sim.ack_publish_workload import ResultPlan, ResultPublisher, draw_results, is_result, settlement
+from raftmq.testing.sim.client_history import Partition, named
 from raftmq.testing.sim.workload import Task, until_done
 
 SHARE = 0.22

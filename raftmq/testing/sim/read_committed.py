@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftmq.client.types import ConsumedRecord
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, decode_records
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, RaftmqError
-from raftmq.testing.sim.oracle import Partition
+from raftmq.testing.sim.client_history import Partition
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2

@@ -22,19 +22,19 @@ from raftmq.client.types import Acks
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId
 from raftmq.core.raft.types import Role
 from raftmq.errors import OverflowDropped
-from raftmq.node.interfaces import StorageError
+from raftmq.node.io_interfaces import StorageError
 from raftmq.testing.sim import workload
+from raftmq.testing.sim.client_history import Answer, Oracle, Partition
 from raftmq.testing.sim.compaction_workload import CompactionWorkload
+from raftmq.testing.sim.consumer_group_workload import Memberships
 from raftmq.testing.sim.faults import Faults
-from raftmq.testing.sim.groups import Memberships
 from raftmq.testing.sim.invariants import Final, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
 from raftmq.testing.sim.membership_changes import Members
-from raftmq.testing.sim.oracle import Answer, Oracle, Partition
-from raftmq.testing.sim.pairs.run import PairRun
-from raftmq.testing.sim.plan import MEMBER_KINDS, Plan, draw
+from raftmq.testing.sim.pairs.runner import PairRun
 from raftmq.testing.sim.queue_workers import QueueWorkers
-from raftmq.testing.sim.retention_plan import records
+from raftmq.testing.sim.retention_scenario import records
+from raftmq.testing.sim.scenario_generator import MEMBER_KINDS, Plan, draw
 from raftmq.testing.sim.stub_clients import (
     StubClientPlan,
     call_anybody,
@@ -43,7 +43,7 @@ from raftmq.testing.sim.stub_clients import (
     churn_bindings,
     publish,
 )
-from raftmq.testing.sim.transactions import TransactionWorkload
+from raftmq.testing.sim.transaction_workload import TransactionWorkload
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import Failure, RecoveryTimeout, SimCluster

@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.client.types import Acks, ConsumedRecord, NewRecord, PartitionOffsets, RecordReceipt
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
-from raftmq.testing.sim.oracle import Answer, Partition, Send
+from raftmq.testing.sim.client_history import Answer, Partition, Send
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, types_pb2
@@ -76,7 +76,7 @@ async def _send_under_id(
                 break
             await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
             continue
-        receipt = RecordReceipt(convert.receipt(answer.receipt, latency_us=0, attempts=attempts), 0)
+        receipt = RecordReceipt(protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=attempts), 0)
         if send.answer is Answer.OK:
             assert (receipt.duplicate, receipt.offset) == (True, send.offset), f"{message_id}: {send}, then {receipt}"
         else:
@@ -143,7 +143,7 @@ class _NamedSender:
                 if known is not None and (known[1] is None or error.outcome is not Outcome.NOT_APPLIED):
                     self.open[send.value] = send, error
             return
-        whole = convert.receipt(answer.receipt, latency_us=0, attempts=1)
+        whole = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)
         for send, place in zip(sends, answer.receipt.places, strict=True):
             self._task.oracle.counts["records left out for their ids"] += place.duplicate
             if send.answer is Answer.OK:
@@ -212,7 +212,9 @@ class _ThinClient:
         except RaftmqError as error:
             self._oracle.unsent(send, error)
         else:
-            self._oracle.sent(send, RecordReceipt(convert.receipt(answer.receipt, latency_us=0, attempts=1), 0))
+            self._oracle.sent(
+                send, RecordReceipt(protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1), 0)
+            )
             entry = (partition, answer.receipt.leader_epoch, answer.receipt.log_index)
             self._oracle.counts["entries shared by requests"] += entry == self._entry
             self._entry = entry
@@ -222,7 +224,7 @@ class _ThinClient:
         since = self._oracle.asking()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
         answer = await channel.call(channel.broker.ListOffsets, request, timeout_ms=self._plan.timeout_ms)
-        self._oracle.bounds(since, partition.topic, [convert.offsets(answer.partitions[0])])
+        self._oracle.bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
         """Fetch from one of the last 20 acknowledged offsets, or from the end.

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.history.history import NEVER, Outcome
-from raftmq.testing.sim.oracle import Answer, Oracle, Send, Unit
+from raftmq.testing.sim.client_history import Answer, Oracle, Send, Unit
 
 
 @dataclass(slots=True, eq=False)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.client.retry import with_outcome
 from raftmq.client.types import Acks, RecordReceipt
 from raftmq.common.ids import NodeId
@@ -28,14 +28,14 @@ from raftmq.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
-from raftmq.testing.sim.oracle import Partition, Unit
+from raftmq.testing.sim.client_history import Partition, Unit
 from raftmq.testing.sim.transaction_history import Claim
-from raftmq.testing.sim.transaction_plan import ORDERS, TransactionPlan, UserLife
+from raftmq.testing.sim.transaction_scenario import ORDERS, TransactionPlan, UserLife
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.transactions import TransactionWorkload
+    from raftmq.testing.sim.transaction_workload import TransactionWorkload
     from raftmq.testing.sim.world.cluster import SimCluster
 
 TIMEOUT_S = 3.0
@@ -253,7 +253,7 @@ class User:
         answer = await self._ask(lambda node: node.broker.Produce, request, again=again, partition=partition)
         if again and rng.random() < self._plan.repeats:
             await self._repeat(lambda node: node.broker.Produce, request, partition=partition)
-        receipt = convert.receipt(answer.receipt, latency_us=0, attempts=1)
+        receipt = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)
         for position, at in enumerate(places):
             self._history.stored(unit, at, RecordReceipt(receipt, position))
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftmq.client.queue_admin import QueueSettings
 from raftmq.errors import RaftmqError
-from raftmq.testing.sim.oracle import Partition, Unit
-from raftmq.testing.sim.transaction_plan import BILLING, ORDERS
+from raftmq.testing.sim.client_history import Partition, Unit
+from raftmq.testing.sim.transaction_scenario import BILLING, ORDERS
 from raftmq.testing.sim.transactional_producers import User
 from raftmq.testing.sim.workload import until_done
 from raftmq.v1 import groups_pb2, queue_pb2, transactions_pb2, types_pb2

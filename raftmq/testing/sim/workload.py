@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 from raftmq.client.client import Client
 from raftmq.client.producer import Producer
 from raftmq.client.types import Acks, RecordReceipt
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, Outcome, RaftmqError
-from raftmq.testing.sim.oracle import Oracle, Partition, Send
+from raftmq.testing.sim.client_history import Oracle, Partition, Send
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.plan import Plan
+    from raftmq.testing.sim.scenario_generator import Plan
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.auth.access_keys import READ_EVERY_S, Seeds, UnknownKey, new_key_id, new_seed, secret_of, seeds_in
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.scram import make_verifiers
-from raftmq.core.metadata import events, features
+from raftmq.core.metadata import events, feature_gates
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import (
     KEYS_OF_USER_MAX,
@@ -105,7 +105,7 @@ async def test_the_metadata_is_of_no_use_without_the_seed(keyed: Keyed) -> None:
     key = await keyed.add()
     stored, (seed,) = events.encode(keyed.log), seeds_in(keyed.file.read_bytes()).values()
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
-    assert features.needed_for(keyed.log[0]) == features.needed_for(*withdraw_key(keyed.image, key[0])) == 12
+    assert feature_gates.needed_for(keyed.log[0]) == feature_gates.needed_for(*withdraw_key(keyed.image, key[0])) == 12
     keyed.write(new_seed())
     with pytest.raises(Unavailable, match="lacks the seed"):
         await keyed.user(*key)

@@ -11,7 +11,7 @@ import pytest
 
 from raftmq.common.auth import audit
 from raftmq.common.auth.audit import DENIALS_PER_S, FILE, AuditEvent, AuditLog, client_address
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 
 BEGAN = datetime(2026, 12, 21, 10, 22, 51, 123_000, tzinfo=UTC)
 

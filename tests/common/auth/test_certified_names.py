@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.callers import UNNAMED, AlternativeNameKind, Caller, by_certificate
+from raftmq.common.auth.principals import UNNAMED, AlternativeNameKind, Caller, by_certificate
 from raftmq.common.tls import node_name
 
 NAMES = (("DNS", "admin"), ("DNS", "second"), ("URI", "spiffe://shop/billing"), ("email", "ann@shop.example"))

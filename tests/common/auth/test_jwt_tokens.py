@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from raftmq.common.auth.jwt_tokens import RETRY_S, Issuer, TokenVerifier, read_keys
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.errors import Unauthenticated, Unavailable
 
 ISSUER, AUDIENCE = "https://issuer.test/", "raftmq"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftmq.common.tls import NodeFiles, any_node_name, node_name
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.pem import Pems
 
 CLUSTER = "cluster-a"

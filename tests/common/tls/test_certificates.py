@@ -13,10 +13,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from raftmq.common.tls import Tls, node_name
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.certificates import check_pair, parse
 from raftmq.common.tls.client import Credentials
-from raftmq.common.tls.node import NodeTls, read_files
+from raftmq.common.tls.node_credentials import NodeTls, read_files
 from raftmq.common.tls.pem import CertificateError, Pems
 from raftmq.config.certificates import write
 

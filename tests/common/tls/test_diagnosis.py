@@ -15,7 +15,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.diagnosis import obstacle
 from raftmq.errors import TlsFailed, WrongPort
 

@@ -11,7 +11,7 @@ import grpc
 from grpc import aio
 
 from raftmq.client._net.connection import Address, NodeChannel
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import Unavailable, Unimplemented
 from raftmq.v1 import broker_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.core.consumer_groups.commands import Change, Changes, Join, encode, version_of
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.machine import GroupsMachine, Result
+from raftmq.core.consumer_groups.state_machine import GroupsMachine, Result
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
 from raftmq.errors import RaftmqError
 from tests.node.coordinator.fakes import entry

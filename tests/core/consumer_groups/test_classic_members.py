@@ -10,7 +10,7 @@ from raftmq.core.consumer_groups.commands import (
     SetOffsets,
     classic_from_proto,
 )
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, StaleMember, UnknownMember
 from raftmq.internal.v1 import groups_pb2
 from tests.core.consumer_groups.build import Log, joining, key

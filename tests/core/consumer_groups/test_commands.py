@@ -8,7 +8,7 @@ from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
-from raftmq.core.consumer_groups.stored_state import (
+from raftmq.core.consumer_groups.state_codec import (
     decode_group,
     decode_offset,
     decode_producer,

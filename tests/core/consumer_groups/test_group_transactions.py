@@ -23,8 +23,8 @@ from raftmq.core.consumer_groups.commands import (
     TopicsChanged,
     version_of,
 )
-from raftmq.core.consumer_groups.consumed_offsets import Consumers, consumers_of
 from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS
+from raftmq.core.consumer_groups.retention_offsets import Consumers, consumers_of
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
 from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import (

@@ -19,7 +19,7 @@ from raftmq.core.consumer_groups.commands import (
     TopicsChanged,
     Trim,
 )
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.errors import FencedMember, GroupNotEmpty, PreconditionFailed, StaleMember, UnknownGroup, UnknownMember

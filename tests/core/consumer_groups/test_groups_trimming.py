@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.commands import Changes, Commit, Trim
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_draft

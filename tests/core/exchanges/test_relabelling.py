@@ -7,7 +7,7 @@ from functools import reduce
 
 import pytest
 
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import (
     LABEL_BYTES_MAX,
@@ -55,4 +55,4 @@ def test_labels_of_sns_may_be_longer_and_wait_until_all_nodes_heed_them() -> Non
         relabel_exchange(IMAGE, "e", "old", long)
     assert relabel_exchange(IMAGE, "e", "old", SNS + long)
     newer = BindingAdded("e", Binding(exchange="e", label=SNS)), ExchangeRelabelled("e", "")
-    assert [features.needed_for(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]
+    assert [feature_gates.needed_for(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftmq.core.exchanges import Router
-from raftmq.core.metadata import exchanges, features
+from raftmq.core.metadata import exchanges, feature_gates
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import (
     Binding,
@@ -260,7 +260,7 @@ def test_an_exchange_keeps_its_first_label() -> None:
 
 def test_labels_need_the_cluster_version_that_brought_them() -> None:
     labelled = ExchangeDeclared("new", FANOUT, label="x"), BindingAdded("spare", Binding(topic="orders", label="x"))
-    assert [features.needed_for(event) for event in labelled] == [features.AMQP] * 2
+    assert [feature_gates.needed_for(event) for event in labelled] == [feature_gates.AMQP] * 2
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -23,7 +23,7 @@ from raftmq.core.metadata.events import (
 )
 from raftmq.core.metadata.image import Load, MetadataImage
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, CreateTopic, TopicPolicy, create_internal_topic
-from raftmq.core.partition.message_ids import DEFAULT_WINDOW
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (

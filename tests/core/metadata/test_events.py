@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.common.auth.rules import Resource, Rule
+from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import BootCount, GroupId, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata.acls import RulesSet

@@ -7,9 +7,9 @@ import pytest
 from raftmq.common.ids import LogIndex, NodeId, ProducerId
 from raftmq.core.metadata.events import ClusterVersionRaised, ProducerIdsAllocated
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from tests.support.metadata.metadata_machine import entry
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.virtual_hosts import DEFAULT_VHOST
-from raftmq.core.metadata import features, policies
+from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching, set_policy
 from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
-from raftmq.core.metadata.policy_effects import following, updates
+from raftmq.core.metadata.policy_reconciliation import following, updates
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.queues.groups import settings_to_proto
@@ -190,4 +190,4 @@ def test_limits_reject_another_policy_but_not_a_replacement(
 def test_policy_events_wait_for_their_cluster_version() -> None:
     given = policy("ttl", "", {"message-ttl": 5})
     events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
-    assert [features.needed_for(event) for event in events] == [features.POLICIES] * 4
+    assert [feature_gates.needed_for(event) for event in events] == [feature_gates.POLICIES] * 4

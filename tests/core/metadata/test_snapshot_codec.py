@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.rules import Resource, rights
+from raftmq.common.auth.acl_rules import Resource, rights
 from raftmq.common.ids import GroupId, LogIndex
 from raftmq.core.metadata import events, immutable_maps
 from raftmq.core.metadata.events import Event
@@ -21,10 +21,10 @@ from raftmq.core.metadata.exchanges import (
     ExchangeDeclared,
     ExchangeKind,
 )
-from raftmq.core.metadata.features import METADATA_SNAPSHOTS
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.snapshot_codec import Table
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.settings import QueueSettings, TopicSettings

@@ -10,9 +10,9 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import COMPACT_COMMAND_VERSION, CompactCommand, CompactionPoint
 from raftmq.core.partition.compaction import POINTS_MAX, following, old_deletions
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
 from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import PoisonEntry, StateKind
 from tests.core.partition.queues.build import GROUP as QUEUE

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
-from raftmq.core.partition.producers import (
+from raftmq.core.partition.producer_state import (
     APPEND,
     Decision,
     Duplicate,

@@ -12,7 +12,7 @@ from raftmq.core.partition.commands import (
     decode,
     encode,
 )
-from raftmq.core.partition.message_ids import Window
+from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import storage_pb2
 

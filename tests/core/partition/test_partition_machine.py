@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine, _read_batch
-from raftmq.core.partition.message_ids import DEFAULT_WINDOW, Window
-from raftmq.core.partition.producers import APPEND
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, Window
+from raftmq.core.partition.producer_state import APPEND
+from raftmq.core.partition.state_machine import PartitionMachine, _read_batch
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import BATCH_VERSION, check_batch, make_batch
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2

@@ -9,8 +9,8 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
 from raftmq.core.partition import commands
-from raftmq.core.partition.message_ids import Overlay
-from raftmq.core.partition.producers import EXPIRY_MS, Duplicate, LogPosition, knows_end
+from raftmq.core.partition.message_deduplication import Overlay
+from raftmq.core.partition.producer_state import EXPIRY_MS, Duplicate, LogPosition, knows_end
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.state_machine import PoisonEntry

@@ -11,10 +11,10 @@ from random import Random
 
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import LONG_AGO
 from raftmq.core.raft.errors import RaftError
 from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.messages import AppendReply, Message, VoteReply
+from raftmq.core.raft.replica_state import LONG_AGO
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
 
 from .harness import ELECTION, HEARTBEAT, Cluster, Host, members, replica

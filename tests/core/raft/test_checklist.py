@@ -13,7 +13,6 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Term, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import LONG_AGO
 from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommitted, TransferRefused
 from raftmq.core.raft.messages import (
     AppendEntries,
@@ -26,6 +25,7 @@ from raftmq.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from raftmq.core.raft.replica_state import LONG_AGO
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, SnapshotMeta
 
 from .harness import ELECTION, HEARTBEAT, Cluster, Solo, append_reply, members, rejection, replica, vote_reply

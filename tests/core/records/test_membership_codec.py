@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.entry import CorruptEntry
-from raftmq.core.records.membership import decode_membership, encode_membership, membership_from_proto
+from raftmq.core.records.log_entry import CorruptEntry
+from raftmq.core.records.raft_membership_codec import decode_membership, encode_membership, membership_from_proto
 from raftmq.internal.v1 import peer_pb2
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftmq.core.records import batch as batches
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
-from raftmq.core.records.entry import crc32c
+from raftmq.core.records.log_entry import crc32c
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.v1 import types_pb2
 

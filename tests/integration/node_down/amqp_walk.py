@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pamqp.commands import Basic, Channel, Connection, Exchange, Queue, Tx
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.protocols.amqp.methods import METHODS
 from tests.protocols.amqp.client import Client, dialled
 

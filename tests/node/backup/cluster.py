@@ -25,13 +25,13 @@ from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry
 from raftmq.core.metadata import events
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.errors import NotReady, UnknownPartition
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.files import Manifest
+from raftmq.node.backup.file_format import Manifest
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.restoring import fill, plan_restore
-from raftmq.node.interfaces import SnapshotEntries
+from raftmq.node.backup.restore_writer import fill, plan_restore
+from raftmq.node.io_interfaces import SnapshotEntries
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.transport.snapshot_codec import encode_part

@@ -6,11 +6,11 @@ from raftmq.common.ids import LogIndex, Offset, PartitionId, ProducerId, Term
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
-from raftmq.node.backup.restore_entries import LogAppender, adapt, regrouped
+from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, regrouped
 from tests.core.consumer_groups.build import Log, joining, key
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
 

@@ -14,8 +14,8 @@ from raftmq.core.metadata.events import PartitionAssigned, PartitionsAdded, Topi
 from raftmq.core.metadata.users import AccessKeyMade, ClusterSecretSet, UserSet
 from raftmq.errors import NotReady
 from raftmq.node.backup.backup_reader import check, open_backup
-from raftmq.node.backup.files import DamagedBackup, NoBackup, read_manifest
-from raftmq.node.backup.restoring import plan_restore
+from raftmq.node.backup.file_format import DamagedBackup, NoBackup, read_manifest
+from raftmq.node.backup.restore_writer import plan_restore
 from raftmq.node.controller.cluster_bootstrap import Formation
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.log_maintenance import Retention

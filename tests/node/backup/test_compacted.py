@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from raftmq.core.records.segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.node.backup.backup_reader import check
-from raftmq.node.backup.files import COMPACTED_FORMAT, read_manifest
+from raftmq.node.backup.file_format import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.offline import opened
+from raftmq.node.backup.offline_reader import opened
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started

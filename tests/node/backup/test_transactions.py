@@ -16,7 +16,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import Routed, Settle, SettleKind
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.node.backup.backup_reader import check, open_backup
-from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, Manifest, path_of
+from raftmq.node.backup.file_format import CUT_FORMAT, MANIFEST, Manifest, path_of
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.settings import QueueSettings

@@ -11,16 +11,16 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, LogIndex
 from raftmq.core.metadata.events import ClusterVersionRaised
-from raftmq.core.metadata.features import METADATA_SNAPSHOTS
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.quota import ClientQuotaSet
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import Membership, SnapshotMeta
 from raftmq.errors import PreconditionFailed, Unavailable
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
-from raftmq.node.backup.restoring import plan_restore
-from raftmq.node.interfaces import Anchor, SnapshotEntries, SnapshotHead
-from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot
+from raftmq.node.backup.file_format import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
+from raftmq.node.backup.restore_writer import plan_restore
+from raftmq.node.io_interfaces import Anchor, SnapshotEntries, SnapshotHead
+from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.transport.snapshot_codec import encode_part
 from tests.node.backup.cluster import RESTORE_ID, Running, back_up, config, disk, restored, running, started
 

@@ -23,24 +23,24 @@ from raftmq.common.ids import (
     Term,
 )
 from raftmq.core.consumer_groups import commands as groups
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues import commands as queues
 from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import is_seen
 from raftmq.core.raft.types import EntryKind, Membership, SnapshotMeta
 from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.state_machine_factory import new_machine
 from raftmq.core.transactions import commands as transactions
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
-from raftmq.node.interfaces import Anchor, BatchRow, SnapshotEntries, SnapshotHead, SnapshotPart
-from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot
+from raftmq.node.io_interfaces import Anchor, BatchRow, SnapshotEntries, SnapshotHead, SnapshotPart
+from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.v1 import types_pb2
 from tests.node.backup.cluster import MetadataWriter, config, created, disk, registered, restored

@@ -12,9 +12,9 @@ from typing import TypeVar, cast
 from grpc import aio
 
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import BootCount, NodeId, StoreId
-from raftmq.common.tls.node import Security
+from raftmq.common.tls.node_credentials import Security
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingCounts, ServerFacts, register_services
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
@@ -24,8 +24,8 @@ from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.controller.policy_rollout import PolicyRollout
-from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.interfaces import Store
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.io_interfaces import Store
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader

@@ -22,7 +22,7 @@ from raftmq.common.ids import (
     Term,
 )
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata import features, operations
+from raftmq.core.metadata import cluster_operations, feature_gates
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
@@ -33,14 +33,14 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NoLeader, NotLeader, NotReady, RaftmqError, UnknownOperation
 from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.controller.recovery import Recovery
-from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.coordinator.transaction_ends import TransactionEnds
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.interfaces import BatchRow, DiskLevel
+from raftmq.node.io_interfaces import BatchRow, DiskLevel
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment
-from raftmq.node.replica.reading import Fetched, OffsetBounds, Visibility
+from raftmq.node.replica.partition_reader import Fetched, OffsetBounds, Visibility
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
@@ -306,10 +306,10 @@ class FakeUpgrade:
     """Whatever is `held`, until `finish`."""
 
     def __init__(self) -> None:
-        self.held: features.Hold | None = None
+        self.held: feature_gates.Hold | None = None
         self.finished: list[tuple[int, bool]] = []
 
-    def hold(self) -> features.Hold | None:
+    def hold(self) -> feature_gates.Hold | None:
         return self.held
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
@@ -345,8 +345,8 @@ class FakeCluster:
     def controller(self) -> tuple[NodeId, Term] | None:
         return None if self.controller_node is None else (NodeId(self.controller_node), Term(4))
 
-    def version_standing(self) -> features.VersionStatus:
-        return features.standing(self.image, [])
+    def version_standing(self) -> feature_gates.VersionStatus:
+        return feature_gates.standing(self.image, [])
 
     async def create_topic(self, spec: CreateTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
         self._decide()
@@ -416,16 +416,16 @@ class FakeOperations:
     async def add_node(
         self, node: NodeId, peer_host: str, peer_port: int, timeout_ms: int, *, validate_only: bool = False
     ) -> OperationRecord:
-        operations.check_address(peer_host, peer_port)
+        cluster_operations.check_address(peer_host, peer_port)
         answered = ReplicaId(node, StoreId(100 + node))
         image = self._cluster.image
-        return self._begin(operations.add_node(image, node, answered, peer_host, peer_port, 1), validate_only)
+        return self._begin(cluster_operations.add_node(image, node, answered, peer_host, peer_port, 1), validate_only)
 
     async def drain_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        return self._begin(operations.drain_node(self._cluster.image, node, self.IN_SYNC, 1), validate_only)
+        return self._begin(cluster_operations.drain_node(self._cluster.image, node, self.IN_SYNC, 1), validate_only)
 
     async def remove_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        return self._begin(operations.remove_node(self._cluster.image, node, 1), validate_only)
+        return self._begin(cluster_operations.remove_node(self._cluster.image, node, 1), validate_only)
 
     async def move_replica(
         self,
@@ -438,21 +438,23 @@ class FakeOperations:
         validate_only: bool = False,
     ) -> OperationRecord:
         image = self._cluster.image
-        decided = operations.move_replica(image, topic, partition, source, target, self.IN_SYNC, 1)
+        decided = cluster_operations.move_replica(image, topic, partition, source, target, self.IN_SYNC, 1)
         return self._begin(decided, validate_only)
 
     async def repair_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
         answered = ReplicaId(node, StoreId(4711))
-        return self._begin(operations.repair_node(self._cluster.image, node, answered, self.IN_SYNC, 1), validate_only)
+        return self._begin(
+            cluster_operations.repair_node(self._cluster.image, node, answered, self.IN_SYNC, 1), validate_only
+        )
 
     async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        return self._begin(operations.balance(self._cluster.image, 2, 1), validate_only)
+        return self._begin(cluster_operations.balance(self._cluster.image, 2, 1), validate_only)
 
     def moves_left(self, operation: OperationRecord) -> int:
-        return len(operations.left(self._cluster.image, operation))
+        return len(cluster_operations.left(self._cluster.image, operation))
 
     async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
-        self._replay(operations.cancel(self._cluster.image, operation))
+        self._replay(cluster_operations.cancel(self._cluster.image, operation))
         return self.get(operation)
 
     def get(self, operation: int) -> OperationRecord:

@@ -7,9 +7,9 @@ from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import GroupId
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.groups import settings_to_proto

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from raftmq.node.broker.broker_service import API_LEVEL
-from raftmq.node.broker.dispatch.methods import services
+from raftmq.node.broker.dispatch.method_table import services
 
 ROOT = Path(__file__).parents[3]
 

@@ -15,20 +15,20 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
-from raftmq.common.auth.producer_ids import ProducerOwners
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
+from raftmq.common.auth.producer_id_ownership import ProducerOwners
 from raftmq.common.auth.roles import Role, rules_of
-from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
-from raftmq.core.metadata.features import AMQP
+from raftmq.core.metadata.feature_gates import AMQP
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.users import UserSet
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
-from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission

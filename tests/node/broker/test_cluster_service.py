@@ -8,16 +8,16 @@ from typing import cast
 
 import pytest
 
-from raftmq.client._net import convert
+from raftmq.client._net import protobuf_conversion
 from raftmq.client.types import ClusterVersion, VersionHold
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, StoreId
-from raftmq.core.metadata.features import Hold
+from raftmq.core.metadata.feature_gates import Hold
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import Unavailable
 from raftmq.node.broker import CallDispatcher, Forwarder
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER, OtherNodes, SecurityStatus
-from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
@@ -247,24 +247,24 @@ async def test_the_cluster_version_is_told_with_who_holds_it_back(node: Node) ->
     assert [node.max_cluster_version for node in answer.nodes] == [3, 2, 3]
     expected = cluster_pb2.ClusterVersion(version=2, newest=3, behind_node_ids=[2], unheard_node_ids=[3])
     assert answer.version == expected
-    description = convert.cluster(answer)
+    description = protobuf_conversion.cluster(answer)
     assert description.version == ClusterVersion(2, 3, (2,), (3,))
     assert [node.max_cluster_version for node in description.nodes] == [3, 2, 3]
     answer.ClearField("version")
-    assert convert.cluster(answer).version is None
+    assert protobuf_conversion.cluster(answer).version is None
 
 
 async def test_the_version_that_is_held_back_is_raised_on_demand(node: Node) -> None:
     node.cluster.upgrade.held = Hold(7, 90_000)
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
-    version = convert.cluster(answer).version
+    version = protobuf_conversion.cluster(answer).version
     assert version is not None
     assert version.hold == VersionHold(7, 90_000)
     node.cluster.upgrade.held = Hold(7, None, (NodeId(2),), (NodeId(3),))
     checked = await node.operators.RaiseClusterVersion(
         cluster_pb2.RaiseClusterVersionRequest(version=7, validate_only=True)
     )
-    assert convert.cluster_version(checked.version).hold == VersionHold(7, None, (2,), (3,))
+    assert protobuf_conversion.cluster_version(checked.version).hold == VersionHold(7, None, (2,), (3,))
     raised = await node.operators.RaiseClusterVersion(cluster_pb2.RaiseClusterVersionRequest(version=7))
     assert not raised.version.HasField("hold")
     assert node.cluster.upgrade.finished == [(7, True), (7, False)]

@@ -13,7 +13,7 @@ from raftmq.errors import KeyRequired
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.records import RecordHandlers
+from raftmq.protocols.kafka.produce_handlers import RecordHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2

@@ -13,13 +13,13 @@ import pytest
 
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
-from raftmq.core.metadata.features import PARKINGS_NAMED
+from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.users import NO_USERS, Users
 from raftmq.core.partition.queues.commands import Routed
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.records.batch import check_batch, check_records, decode_records, partition_for_key
-from raftmq.core.records.header_seals import DEAD_LETTER_SEAL
+from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL
 from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters

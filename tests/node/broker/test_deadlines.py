@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, answer_within_ms
 from raftmq.node.broker.dispatch.request_validation import duration_ms

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import QueueFull
 from raftmq.node.broker.security.redaction import redacted, retell_results, retelling
 from raftmq.v1 import exchanges_pb2

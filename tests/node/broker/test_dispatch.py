@@ -11,7 +11,7 @@ import pytest
 import raftmq.v1
 from raftmq.errors import InvalidArgument, Outcome
 from raftmq.node.broker.broker_service import LIST_OFFSETS
-from raftmq.node.broker.dispatch.methods import (
+from raftmq.node.broker.dispatch.method_table import (
     Method,
     MethodHandler,
     StreamHandler,

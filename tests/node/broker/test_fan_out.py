@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 from google.protobuf.message import Message
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial

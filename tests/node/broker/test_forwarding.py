@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.core.records.batch import make_batch

@@ -9,8 +9,8 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records, make_batch
-from raftmq.core.records.segment import encode_record, record_key, sparse_batches
-from raftmq.node.interfaces import BatchRow
+from raftmq.core.records.compacted_segment import encode_record, record_key, sparse_batches
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running
 from tests.node.broker.fakes import TERM

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId
-from raftmq.core.metadata.features import OFFSETS_LEFT
+from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import (

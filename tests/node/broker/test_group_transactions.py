@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.ids import GroupId, ProducerId, Term
-from raftmq.core.metadata.features import TRANSACTIONS
+from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError, UnknownMember
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.replica.leader.transactions import TransactionEnd

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from structlog.testing import capture_logs
 
-from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, StoreId
 from raftmq.config.models import MESSAGE_BYTES_MAX
 from raftmq.core.records.batch import make_batch
@@ -26,7 +26,7 @@ from raftmq.errors import (
 )
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.broker import CallCounts, CallDispatcher, Forwarder
-from raftmq.node.interfaces import Channel, Frame, PeerInfo, SnapshotPart
+from raftmq.node.io_interfaces import Channel, Frame, PeerInfo, SnapshotPart
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.v1 import broker_pb2, types_pb2

@@ -19,7 +19,7 @@ from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import InternalError, MessageTooLarge, NotEnoughReplicas, Outcome, Overloaded, Unimplemented
 from raftmq.node.broker import CallCounts, ClientServer
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection

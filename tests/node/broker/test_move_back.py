@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
@@ -47,7 +47,7 @@ def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
     call = dispatcher.call
 
     async def failing(name: str, *arguments: Any) -> Any:
-        if name == rpc.ACK.name:
+        if name == rpc_methods.ACK.name:
             raise Unavailable("the leader is gone")
         return await call(name, *arguments)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import NoLeader, NotLeader, Outcome, PreconditionFailed, Unavailable

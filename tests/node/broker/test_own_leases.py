@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import LeaseExpired
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import pack_token, unpack_token

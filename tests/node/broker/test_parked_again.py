@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.node import assembly
+from raftmq.node import wiring
 from raftmq.node.broker.queues.dead_letters import DeadLetters
-from raftmq.node.replica.queues.requests import SettleKind
+from raftmq.node.replica.queues.request_types import SettleKind
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
 from tests.node.controller.nodes import formed
@@ -77,7 +77,7 @@ class Nobody:
 
 @pytest.fixture
 def copied(monkeypatch: pytest.MonkeyPatch) -> Iterator[Copied]:
-    monkeypatch.setattr(assembly, "DeadLetters", Nobody)
+    monkeypatch.setattr(wiring, "DeadLetters", Nobody)
     with formed(Copied()) as cluster:
         yield cluster
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.rules import Operation, Rule
+from raftmq.common.auth.acl_rules import Operation, Rule
+from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.errors import NotFound, PermissionDenied, UnknownPlan
 from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX

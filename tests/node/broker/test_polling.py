@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId, Offset
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import DataLoss, InvalidArgument, OffsetOutOfRange, StaleMember, UnknownMember, UnknownTopic

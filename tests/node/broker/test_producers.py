@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, ProducerId, Term, WallMs
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.producers import EXPIRY_MS, LogPosition, advance
+from raftmq.core.partition.producer_state import EXPIRY_MS, LogPosition, advance
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.errors import NoLeader
 from raftmq.node.broker.broker_service import _Page

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftmq.core.metadata.features import CLUSTER_VERSION
-from raftmq.core.partition.queues import ops
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from raftmq.core.partition.queues import command_handlers
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues import groups
-from raftmq.node.replica.queues import lookahead, settings
+from raftmq.node.replica.queues import read_ahead, settings
 from raftmq.v1 import exchanges_pb2
 from tests.node.broker.queue_nodes import ORDERS, Queues, running, values
 
@@ -173,7 +173,7 @@ def test_a_worker_that_waits_gets_more_than_the_queue_holds(queues: Queues) -> N
 
 
 def test_far_too_many_go_in_steps_before_anybody_gets_one(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ops, "SWEPT_MAX", 3)
+    monkeypatch.setattr(command_handlers, "SWEPT_MAX", 3)
     queues.declare()
     queues.send(*range(20))
     assert queues.counts().ready == 20
@@ -182,7 +182,7 @@ def test_far_too_many_go_in_steps_before_anybody_gets_one(queues: Queues, monkey
 
 
 def test_a_limit_holds_that_is_more_than_a_group_may_know(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookahead, "AHEAD_MAX", 1_000)
+    monkeypatch.setattr(read_ahead, "AHEAD_MAX", 1_000)
     queues.declare(**EXACT | {"max_depth_records": 9_000})
     for first in range(0, 10_000, 1_000):
         queues.send(*range(first, first + 1_000))
@@ -242,7 +242,7 @@ def test_what_does_not_fit_an_answer_was_not_delivered(queues: Queues) -> None:
 
 
 def test_a_purge_leaves_what_is_leased_or_parked(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ops, "SWEPT_MAX", 2)
+    monkeypatch.setattr(command_handlers, "SWEPT_MAX", 2)
     queues.declare(ordered_by_key=True)
     queues.send(0, 1, 2)
     leased, parked, retried = queues.take()

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.dispatch.methods import FanOut
+from raftmq.node.broker.dispatch.method_table import FanOut
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.admin import KEYS_BYTES_MAX, QueueAdminMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods

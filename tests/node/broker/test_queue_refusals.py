@@ -12,9 +12,9 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId, Offset
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
 from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Rejected, RejectReason, Seek, Sought
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError, Unavailable, UnknownQueueGroup

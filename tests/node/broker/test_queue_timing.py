@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.core.metadata.features import CLUSTER_VERSION, DUE_TIMES, supported
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, DUE_TIMES, supported
 from raftmq.core.partition import commands
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.node.broker.dispatch.request_validation import milliseconds

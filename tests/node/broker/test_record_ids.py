@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker import produce
 from raftmq.node.broker.dispatch.request_validation import milliseconds

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule, Rules, with_rules
 from raftmq.common.auth.audit import client_address
-from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
-from raftmq.common.auth.rules import Operation, Resource, Rule, Rules, with_rules
+from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.node.broker.security.acl_dry_run import HOSTS_KEPT_S, MISSING_MAX, USERS_KEPT_S, AclDryRun
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, queue_pb2

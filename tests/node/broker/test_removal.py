@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule
 from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.roles import Role, rules_of
-from raftmq.common.auth.rules import Operation, Resource, Rule
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupSet

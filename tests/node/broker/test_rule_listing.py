@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from unittest.mock import Mock, create_autospec
 
-from raftmq.common.auth.rules import Operation, Resource, Rule
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.node.broker.access import AccessService
+from raftmq.node.broker.auth_service import AccessService
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1.rules_pb2 import ListRulesRequest
 

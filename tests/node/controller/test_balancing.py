@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 from raftmq.common.ids import GroupId, NodeId
-from raftmq.core.metadata import operations
+from raftmq.core.metadata import cluster_operations
 from raftmq.core.metadata.balance import Measurements, plan_balance
 from raftmq.core.metadata.events import MoveBegun, OperationKind
 from raftmq.core.metadata.image import MetadataImage, OperationState
 from raftmq.errors import PreconditionFailed
 from raftmq.node.controller.balancing import Balancer
-from raftmq.node.controller.operation_driver import DryRunOperation
+from raftmq.node.controller.reassignment_driver import DryRunOperation
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
 from tests.support.metadata.balance_plan import cluster as registered
@@ -161,7 +161,7 @@ def test_a_check_says_which_replicas_a_drain_moves() -> None:
 
 def test_replicas_move_no_faster_than_snapshots() -> None:
     image = topic(registered("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
-    image = replayed(image, operations.balance(image, 3, 1))
+    image = replayed(image, cluster_operations.balance(image, 3, 1))
     (operation,) = image.running()
     size = dict.fromkeys(image.groups, 10_000)
     measured = Measurements(size, {}, {})

@@ -21,7 +21,7 @@ from raftmq.node.controller.cluster_bootstrap import (
     join,
     known_formation,
 )
-from raftmq.node.interfaces import StorageRefused
+from raftmq.node.io_interfaces import StorageRefused
 from raftmq.node.storage.memory_store import MemoryStore
 
 NAME, SEED = "letters", b"seed of letters"

@@ -9,10 +9,10 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind, declare_exchange
-from raftmq.core.metadata.features import CLUSTER_VERSION, Hold, VersionStatus
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, Hold, VersionStatus
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.errors import ClusterTooOld
-from raftmq.node import assembly
+from raftmq.node import wiring
 from raftmq.node.controller import control_loop
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe.node_components import NodeParts
@@ -33,7 +33,7 @@ def old(monkeypatch: pytest.MonkeyPatch) -> set[int]:
         honest = registration(config, me, boot)
         return replace(honest, max_cluster_version=1) if me.node in numbers else honest
 
-    monkeypatch.setattr(assembly, "registration", claimed)
+    monkeypatch.setattr(wiring, "registration", claimed)
     return numbers
 
 
@@ -106,7 +106,7 @@ def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch
     versions = dict.fromkeys((1, 2, 3), CLUSTER_VERSION - 1)
     registration = control_loop.registration
     monkeypatch.setattr(
-        assembly,
+        wiring,
         "registration",
         lambda config, me, boot: replace(registration(config, me, boot), max_cluster_version=versions[me.node]),
     )

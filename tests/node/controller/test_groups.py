@@ -11,8 +11,8 @@ import pytest
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
 from raftmq.errors import NoLeader, Unavailable
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
-from raftmq.node.interfaces import LeaderNotice
-from raftmq.node.replica.driver import SystemClock
+from raftmq.node.io_interfaces import LeaderNotice
+from raftmq.node.replica.io_driver import SystemClock
 
 GROUP = GroupId(1)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from raftmq.common.aligned_timers import next_turn, turn_after
 from raftmq.common.ids import Tick
-from raftmq.common.timers import next_turn, turn_after
-from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from tests.node.controller.nodes import running
 

@@ -8,18 +8,18 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.rules import Resource, Rule
+from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.exchanges import Binding, BindingAdded, BindingRemoved, ExchangeDeclared, ExchangeKind
-from raftmq.core.metadata.features import METADATA_SNAPSHOTS
+from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.core.metadata.users import UserDeleted, UserSet
-from raftmq.node import assembly
+from raftmq.node import wiring
 from raftmq.node.controller import control_loop
-from raftmq.node.interfaces import DiskLevel, PutState, StateKind
+from raftmq.node.io_interfaces import DiskLevel, PutState, StateKind
 from raftmq.node.replica.snapshots import transfer
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, formed
@@ -215,7 +215,7 @@ def test_the_whole_log_is_kept_while_nodes_can_be_downgraded(monkeypatch: pytest
     def older(*arguments: Any) -> NodeRegistered:
         return replace(control_loop.registration(*arguments), max_cluster_version=METADATA_SNAPSHOTS - 1)
 
-    monkeypatch.setattr(assembly, "registration", older)
+    monkeypatch.setattr(wiring, "registration", older)
     with formed(truncating()) as cluster:
         churn(cluster)
         monkeypatch.undo()

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.auth.callers import NODE
-from raftmq.core.metadata import features
+from raftmq.common.auth.principals import NODE
+from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.topics import AlterTopic
@@ -64,7 +64,7 @@ def test_nodes_that_cannot_read_it_are_not_sent_it() -> None:
     with running() as cluster:
         cluster.create_topic("orders", 2)
         leader = cluster.leader()
-        older = features.MORE_PARTITIONS - 1
+        older = feature_gates.MORE_PARTITIONS - 1
         if cluster.image(leader).cluster_version < older:
             cluster.do(leader, cluster.at(leader).decide(lambda _: [ClusterVersionRaised(older)], 10_000))
         assert cluster.image(leader).cluster_version == older

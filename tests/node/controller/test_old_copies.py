@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import BootCount
-from raftmq.node.controller import disk_epochs
-from raftmq.node.controller.disk_epochs import Epoch, ShownEpochs, _knows
+from raftmq.node.controller import disk_rollback_detection
+from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _knows
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 
@@ -47,7 +47,7 @@ def test_a_machine_set_back_to_a_snapshot_does_not_outvote_what_it_forgot() -> N
 
 
 def test_a_snapshot_of_a_node_that_never_restarted_is_too_old_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_epochs, "RENEW_S", 5.0)
+    monkeypatch.setattr(disk_rollback_detection, "RENEW_S", 5.0)
     with running() as cluster:
         copy = cluster.nodes[3].store.disk.copy()
         cluster.pass_time(11)

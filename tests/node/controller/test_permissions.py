@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftmq.common.auth.audit import AuditEvent, client_address
-from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
 from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.ids import NodeId
 from raftmq.errors import NotReady, PermissionDenied, Unauthenticated
 from raftmq.node.broker.security.authentication_policy import Admission

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import NodeId
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.node.controller.recovery import SURVEY

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term, Tick
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CHAIN_BYTES, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_BYTES, LogEntry, seal
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId
-from raftmq.core.metadata import features
+from raftmq.core.metadata import feature_gates
 from raftmq.errors import NotReady
 from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, EndTransactionsResponse, TransactionEnd
 from raftmq.node.broker.transactions import TransactionClient
-from raftmq.node.coordinator.transaction_ends import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.v1 import transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.transacted_offsets import GROUP, Groups
@@ -134,7 +134,7 @@ def test_ends_have_numbers_only_once_all_nodes_know_of_them(cluster: Parts, monk
     cluster.commit(1)
     transaction = cluster.take_over()
     with monkeypatch.context() as before:
-        before.setattr(features, "NUMBERED_ENDS", features.CLUSTER_VERSION + 1)
+        before.setattr(feature_gates, "NUMBERED_ENDS", feature_gates.CLUSTER_VERSION + 1)
         cluster.produce("one", cluster.enlist(transaction), partition=1)
         cluster.conclude(transaction, commit=True)
         cluster.produce("two", cluster.enlist(transaction), partition=1)

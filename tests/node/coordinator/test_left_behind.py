@@ -10,10 +10,10 @@ import pytest
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
 from raftmq.errors import StaleMember, UnknownMember
-from raftmq.node.coordinator.coordinator import HeartbeatResult, MemberHeartbeat
+from raftmq.node.coordinator.group_coordinator import HeartbeatResult, MemberHeartbeat
 from raftmq.settings import DepthLimit
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.positions import Cluster

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import NodeId, Offset, ProducerId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records, make_batch
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import End
 from raftmq.errors import (
     DeadlineExceeded,

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.health.health import Level, Snapshot
+from raftmq.common.health.assessment import Level, Snapshot
 from raftmq.common.health.types import (
     OperationDescription,
     Restraint,

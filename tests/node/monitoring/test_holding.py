@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.common.health.health import Level
+from raftmq.common.health.assessment import Level
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.hanging_transactions import HangingTransaction, Position, find_holding

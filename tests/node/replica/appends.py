@@ -8,7 +8,7 @@ from typing import Any
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.records.batch import CheckedBatch, PlainRecords
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, TopicLimits
 from raftmq.node.replica.local_partitions import LocalPartitions

@@ -8,12 +8,18 @@ from typing import TypeVar
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import SettleKind, Status
-from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveCount, RedriveRequest
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
-from raftmq.node.replica.queues.requests import DeliveryToken, PublishRequest, Received, ReceiveRequest, SettleRequest
+from raftmq.node.replica.queues.request_types import (
+    DeliveryToken,
+    PublishRequest,
+    Received,
+    ReceiveRequest,
+    SettleRequest,
+)
 from tests.node.replica.world import GROUP
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftmq.common.ids import GroupId, Offset, Term, Tick
-from raftmq.core.consumer_groups.consumed_offsets import Consumers
+from raftmq.core.consumer_groups.retention_offsets import Consumers
 from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
 from raftmq.node.replica.leader.depth_limits import FRESH_MS, ConsumedPositions

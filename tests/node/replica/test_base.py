@@ -9,12 +9,12 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import Generation, LogIndex, Offset, StoreId, Term
-from raftmq.core.records import segment as records
+from raftmq.core.records import compacted_segment as records
 from raftmq.core.records.batch import (
     decode_records,
 )
-from raftmq.core.records.segment import DELETION, KEY, RECORD, ROW, SegmentRow
-from raftmq.node.interfaces import BatchRow, PutHeld, StorageError
+from raftmq.core.records.compacted_segment import DELETION, KEY, RECORD, ROW, SegmentRow
+from raftmq.node.io_interfaces import BatchRow, PutHeld, StorageError
 from raftmq.node.replica.compaction import segment
 from raftmq.node.replica.compaction.segment import (
     CompactionStep,

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.common.schema import Value
+from raftmq.common.settings_schema import Value
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
-from raftmq.node.replica.queues.requests import SettleKind
+from raftmq.node.replica.queues.request_types import SettleKind
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import receive, settle, tokens_of

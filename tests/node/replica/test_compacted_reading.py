@@ -11,7 +11,7 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.replica.leader.append import Acks
-from raftmq.node.replica.queues.requests import SettleKind
+from raftmq.node.replica.queues.request_types import SettleKind
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed

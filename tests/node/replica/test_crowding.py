@@ -7,9 +7,9 @@ from functools import partial
 from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.node.interfaces import Channel, Frame
+from raftmq.node.io_interfaces import Channel, Frame
+from raftmq.node.replica.io_rounds import AT_ONCE, LinkFlowControl
 from raftmq.node.replica.leader.append import Ack, Acks, PendingAppend
-from raftmq.node.replica.rounds import AT_ONCE, LinkFlowControl
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.v1 import types_pb2

@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.raft.types import Membership
 from raftmq.errors import DataLoss
-from raftmq.node.replica.replica_rows import may_rebuild
+from raftmq.node.replica.stored_metadata import may_rebuild
 from tests.node.controller.nodes import formed
 from tests.node.replica.world import World
 from tests.node.storage.build import MEMBERS, replica_id, row

@@ -16,7 +16,7 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.partition import commands
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import MessageTooLarge, NoLeader, Outcome, OverflowDropped, Overloaded, QueueFull
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits

@@ -11,8 +11,8 @@ from raftmq.core.partition import commands
 from raftmq.core.raft.messages import Heartbeat
 from raftmq.core.raft.types import Membership, Role
 from raftmq.errors import LeadershipLost
-from raftmq.node.interfaces import Frame, GroupMessage
-from raftmq.node.replica.liveness.leadership import PLACES
+from raftmq.node.io_interfaces import Frame, GroupMessage
+from raftmq.node.replica.liveness.leader_tracking import PLACES
 from raftmq.node.replica.log import Proposal
 from tests.node.replica.world import GROUP, World
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import LogIndex, NodeId
-from raftmq.node.interfaces import SnapshotEnd, SnapshotEntries, SnapshotPart, SnapshotState
+from raftmq.node.io_interfaces import SnapshotEnd, SnapshotEntries, SnapshotPart, SnapshotState
 from raftmq.node.replica.compaction import policy, segment
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.replica.compaction.segment import make_slice

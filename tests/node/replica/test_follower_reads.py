@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import Offset
 from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange
 from raftmq.node.replica.leader.append import Acks
-from raftmq.node.replica.reading import Fetched
+from raftmq.node.replica.partition_reader import Fetched
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 

@@ -12,14 +12,14 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import GroupId, Offset, QueueId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
 from raftmq.core.metadata.topics import CreateTopic
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.errors import Outcome, QueueFull
 from raftmq.node.replica.leader import depth_limits
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.queues import maintenance
-from raftmq.node.replica.queues.requests import DeliveryToken, SettleKind, SettleRequest
+from raftmq.node.replica.queues.request_types import DeliveryToken, SettleKind, SettleRequest
 from raftmq.settings import NO_LIMIT, DepthLimit, Overflow, QueueSettings
 from raftmq.v1 import types_pb2
 from tests.limits import settings_for

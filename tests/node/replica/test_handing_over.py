@@ -12,9 +12,9 @@ from raftmq.core.partition.queues.commands import Extend, Extended, Hold, Settle
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import DeadlineExceeded, MessageTooLarge, NotLeader, Outcome
 from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.queue_leader import ENTRY_BYTES
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
-from raftmq.node.replica.queues.requests import DeliveryToken, PublishRequest, SettleRequest
+from raftmq.node.replica.queues.request_types import DeliveryToken, PublishRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 from tests.node.replica.appends import request

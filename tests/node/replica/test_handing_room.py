@@ -12,7 +12,7 @@ import pytest
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import LeaseExpired, Outcome, Overloaded, QueueFull
 from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.queues.requests import DeliveryToken
+from raftmq.node.replica.queues.request_types import DeliveryToken
 from raftmq.settings import DepthLimit, Overflow
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed

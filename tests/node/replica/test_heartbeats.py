@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.node.interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.io_interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats
 
 G, H = GroupId(7), GroupId(8)

@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.partition.queues.group import QueueGroup
-from raftmq.core.partition.queues.records import HeldRecords
+from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.core.partition.queues.record_state import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import BATCH_VERSION, FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, TRANSACTION_VERSION
-from raftmq.core.records.entry import LogEntry
-from raftmq.node.replica import hidden_offsets
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.replica import undeliverable_offsets
 from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits
 from raftmq.node.replica.leader.depth_limits import QueueGroupDepth
 from raftmq.node.replica.log import Extents
@@ -99,8 +99,8 @@ def test_a_queue_group_counts_only_the_messages_that_it_has_yet_to_see() -> None
 
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_stay_within_their_bound_when_runs_are_merged(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hidden_offsets, "MERGE_EVERY", 16)
-    monkeypatch.setattr(hidden_offsets, "PRECISION", 8)
+    monkeypatch.setattr(undeliverable_offsets, "MERGE_EVERY", 16)
+    monkeypatch.setattr(undeliverable_offsets, "PRECISION", 8)
     log, rng = Log(), Random(seed)
     for _ in range(2_000):
         producer = rng.randrange(4)

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import NodeId, Offset
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import (
     DeadlineExceeded,
     LeadershipLost,

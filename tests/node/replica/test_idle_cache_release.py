@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftmq.node.interfaces import StorageError
+from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
 
 

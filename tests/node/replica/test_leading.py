@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftmq.common.ids import GroupId, NodeId, Term, Tick
-from raftmq.node.interfaces import Frame, LeaderNotice
+from raftmq.node.io_interfaces import Frame, LeaderNotice
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.liveness.leadership import Barriers, LeaderTable, ReplicaEvents
+from raftmq.node.replica.liveness.leader_tracking import Barriers, LeaderTable, ReplicaEvents
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
 from tests.node.transport.nodes import replica
 

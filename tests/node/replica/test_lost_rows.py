@@ -2,8 +2,8 @@
 
 from raftmq.common.ids import Generation, GroupId, NodeId, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import Membership
-from raftmq.node.interfaces import LostTail
-from raftmq.node.replica.replica_rows import fresh_row
+from raftmq.node.io_interfaces import LostTail
+from raftmq.node.replica.stored_metadata import fresh_row
 
 FIRST = Membership(frozenset(ReplicaId(NodeId(n), StoreId(n)) for n in (1, 2, 3)))
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import Window
-from raftmq.node.interfaces import StateKind
+from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.node.io_interfaces import StateKind
 from raftmq.node.replica.leader.append import Ack, Acks
 from tests.node.replica.appends import acked
 from tests.node.replica.world import GROUP, World

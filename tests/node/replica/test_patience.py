@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.node.interfaces import NodeHeartbeat, PeerInfo
+from raftmq.node.io_interfaces import NodeHeartbeat, PeerInfo
 from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, AdaptiveTimeout, LoopLag
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from tests.node.replica.world import World

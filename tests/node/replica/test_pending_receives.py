@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftmq.node.replica.queues.pending_receives import PendingReceive, PendingReceives
-from raftmq.node.replica.queues.requests import ReceiveRequest
+from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 
 async def test_totals_and_due_calls_follow_a_call_through_a_grant_and_a_retry() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from raftmq.common.ids import BootCount, NodeId
-from raftmq.core.partition.producers import WINDOW
+from raftmq.core.partition.producer_state import WINDOW
 from raftmq.errors import (
     DeadlineExceeded,
     LeadershipLost,

@@ -13,7 +13,7 @@ from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.errors import QueuePaused
 from raftmq.node.replica.queues import pending_receives
-from raftmq.node.replica.queues.requests import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import ask

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.queue_groups import SetQueueGroup
-from raftmq.core.partition.queues import machine
+from raftmq.core.partition.queues import state_machine
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.queues import maintenance
@@ -64,7 +64,7 @@ def test_what_is_due_together_happens_at_once_though_not_in_one_entry(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every replica does all of an entry in one step: a million leases that ran out together took them seconds."""
-    monkeypatch.setattr(machine, "DUE_MAX", 2)
+    monkeypatch.setattr(state_machine, "DUE_MAX", 2)
     records = [types_pb2.Record(value=b"v", expires_at_ms=1)] * 3 + [types_pb2.Record(value=b"v")] * 20
     lead, queues = queue.lead, queue.node_core(queue.lead).queues
     queue.do(

@@ -12,21 +12,21 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftmq.common.ids import GroupId, LeaseId, NodeId, Offset, QueueId
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Granted, QueueCommand, QueueOp, SettleKind
-from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
-from raftmq.core.partition.queues.machine import Bounds, Queues
-from raftmq.core.partition.queues.records import HeldRecords
+from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.record_state import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
+from raftmq.core.partition.queues.state_machine import Bounds, Queues
 from raftmq.errors import NotLeader, OffsetOutOfRange, QueuePaused, RaftmqError, UnknownQueueGroup
-from raftmq.node.interfaces import BatchRow
-from raftmq.node.replica.queues import group_leader, lookahead
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.queues import group_leader, read_ahead
 from raftmq.node.replica.queues.group_leader import NOTHING, QueueGroupLeader
-from raftmq.node.replica.queues.lookahead import AHEAD, STEP_AHEAD
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
-from raftmq.node.replica.queues.records import ENQUEUE_MAX, DecodedBatch, RecordCache, Records
-from raftmq.node.replica.queues.requests import ReceiveRequest
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.replica.queues.read_ahead import AHEAD, STEP_AHEAD
+from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, DecodedBatch, RecordCache, Records
+from raftmq.node.replica.queues.request_types import ReceiveRequest
 from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
@@ -319,9 +319,9 @@ async def _introduced(settings: QueueSettings) -> int:
 
 async def test_turns_hold_among_more_records_than_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenant with a backlog, and another behind it."""
-    monkeypatch.setattr(lookahead, "AHEAD", 100)
-    monkeypatch.setattr(lookahead, "STEP_AHEAD", 50)
-    monkeypatch.setattr(lookahead, "AHEAD_MAX", 5_000)
+    monkeypatch.setattr(read_ahead, "AHEAD", 100)
+    monkeypatch.setattr(read_ahead, "STEP_AHEAD", 50)
+    monkeypatch.setattr(read_ahead, "AHEAD_MAX", 5_000)
     plain, fair = await _introduced(QueueSettings()), await _introduced(QueueSettings(fair_by="key"))
     assert 100 <= plain <= 200
     assert 5_000 <= fair <= 5_000 + _Ready.BATCH
@@ -329,7 +329,7 @@ async def test_turns_hold_among_more_records_than_are_asked_for(monkeypatch: pyt
 
 async def test_what_waits_for_others_of_its_key_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key with a long log, whose first record is not done, once took all of it into memory."""
-    monkeypatch.setattr(lookahead, "WAITING_MAX", 1_000)
+    monkeypatch.setattr(read_ahead, "WAITING_MAX", 1_000)
     assert 1_000 <= await _introduced(QueueSettings(ordered_by_key=True)) < 1_000 + AHEAD + STEP_AHEAD + _Ready.BATCH
 
 

@@ -9,14 +9,14 @@ import pytest
 from raftmq.common.ids import LeaseId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Extend, Extended, QueueAnswer, QueueOp, SettleKind, Status
-from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.partition.queues.settings import AtEnd
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.errors import LeadershipLost, NotLeader, Outcome, Overloaded, RaftmqError
 from raftmq.node.replica.queues import peek
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest, describe, offsets_in
-from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, SettleRequest
+from raftmq.node.replica.queues.request_types import DeliveryToken, ExtendRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from tests.clock import LoopClock
 from tests.core.partition.queues.build import Partition

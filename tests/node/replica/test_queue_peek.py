@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.queue_groups import SetQueueGroup
-from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.queues.peek import PEEK_BYTES, Peeked

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import PEEK_BYTES, Peeked
-from raftmq.node.replica.queues.records import DecodedBatch, Records
-from raftmq.node.replica.queues.requests import ReceiveRequest, SettleKind
+from raftmq.node.replica.queues.record_cache import DecodedBatch, Records
+from raftmq.node.replica.queues.request_types import ReceiveRequest, SettleKind
 from raftmq.testing.sim.invariants import log
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed

@@ -12,8 +12,8 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import Enqueue, QueueCommand
 from raftmq.core.records.batch import PRIORITY_MAX, TIMESTAMP_MAX_MS, make_batch
 from raftmq.errors import DataLoss, NotLeader, OffsetOutOfRange, RaftmqError
-from raftmq.node.interfaces import BatchRow
-from raftmq.node.replica.queues.records import (
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.queues.record_cache import (
     IDLE_S,
     READ_BYTES,
     RECORD_BYTES,

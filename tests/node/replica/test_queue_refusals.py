@@ -13,7 +13,7 @@ import pytest
 from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.commands import Rejected, RejectReason, Status
-from raftmq.core.partition.queues.group import OPEN_STATES
+from raftmq.core.partition.queues.delivery_state import OPEN_STATES
 from raftmq.errors import (
     DeadlineExceeded,
     LeaseExpired,
@@ -25,9 +25,9 @@ from raftmq.errors import (
     UnknownQueueGroup,
 )
 from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.peek import RedriveCount
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
-from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, GroupDepth, SettleKind
+from raftmq.node.replica.queues.request_types import DeliveryToken, ExtendRequest, GroupDepth, SettleKind
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import request
 from tests.node.replica.queue_calls import ask, peek, publish, receive, redrive, settle, tokens_of, unrouted

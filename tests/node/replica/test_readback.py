@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, StoreId
+from raftmq.node.replica.io_rounds import RoundOutput
 from raftmq.node.replica.replication import ReadBack
-from raftmq.node.replica.rounds import RoundOutput
 from tests.node.storage.build import LogBuilder
 
 READER = ReplicaId(NodeId(2), StoreId(2))

@@ -11,7 +11,7 @@ from raftmq.core.raft.messages import AppendEntries, AppendReply
 from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.interfaces import Channel, Frame, PutEntries, PutState, WriteOp
+from raftmq.node.io_interfaces import Channel, Frame, PutEntries, PutState, WriteOp
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
 from tests.node.replica.world import World

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import LeaseId, NodeId, ProducerId
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues.commands import QueueAnswer, Reserve, Settled, Status
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.queue_leader import QueueLeader
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import GROUP as PARTITION
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.core.partition.commands import TrimCommand
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry, decode
+from raftmq.core.records.log_entry import LogEntry, decode
 from raftmq.node.replica.log import EXTENTS_MAX, Extents
 from raftmq.node.replica.log_maintenance import RECLAIM_BYTES, Retention, plan_trim
 from tests.node.replica.appends import extents_of

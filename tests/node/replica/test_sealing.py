@@ -4,8 +4,8 @@ import pytest
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.types import Entry, EntryKind, Membership
-from raftmq.core.records.entry import CorruptEntry, chain_follows
-from raftmq.node.interfaces import Anchor
+from raftmq.core.records.log_entry import CorruptEntry, chain_follows
+from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.log import LogEnd, Proposal
 from tests.node.storage.build import sealed
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.errors import DataLoss, Overloaded, Unavailable
-from raftmq.node.interfaces import SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
+from raftmq.node.io_interfaces import SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
 from raftmq.node.replica.snapshots import transfer
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender

@@ -10,16 +10,16 @@ import pytest
 from raftmq.common.ids import Generation, LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.messages import RequestVote
 from raftmq.core.raft.types import EntryKind, HardState, Membership, Role
-from raftmq.core.records.entry import CorruptEntry
-from raftmq.core.records.membership import encode_membership
+from raftmq.core.records.log_entry import CorruptEntry
+from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.interfaces import Channel, DiskLevel, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart
+from raftmq.node.io_interfaces import Channel, DiskLevel, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart
 from raftmq.node.replica import membership
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.replica_rows import fresh_row, next_generation
+from raftmq.node.replica.snapshots.capture import capture_snapshot
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
-from raftmq.node.replica.snapshots.outgoing import capture_snapshot
+from raftmq.node.replica.stored_metadata import fresh_row, next_generation
 from tests.node.replica.world import GROUP, World
 from tests.node.storage.build import sealed
 from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind, parts_for

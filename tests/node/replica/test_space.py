@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import NodeId
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.errors import NotEnoughReplicas, Outcome, StorageFull
-from raftmq.node.interfaces import Channel, DiskLevel, Frame, StorageError, StorageExhausted
+from raftmq.node.io_interfaces import Channel, DiskLevel, Frame, StorageError, StorageExhausted
 from raftmq.node.replica import resource_limits
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention

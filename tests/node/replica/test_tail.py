@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.replica.log import EntryCache, EntryCacheBudget
 from tests.node.storage.build import sealed
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
-from raftmq.node.interfaces import LeaderNotice
+from raftmq.node.io_interfaces import LeaderNotice
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 GROUP = GroupId(7)

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, Term
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.replica.leader.append import Ack, Acks, Flow, Traffic
 from raftmq.v1 import types_pb2
 

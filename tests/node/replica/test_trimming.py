@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import LogIndex, NodeId, Offset
+from raftmq.node.replica.io_rounds import ReadOrder
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.rounds import ReadOrder
 from tests.node.replica.world import World
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, check_disk, fill
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import LeaseId
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Settle, SettleKind
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed

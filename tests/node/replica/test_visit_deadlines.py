@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftmq.common.ids import Tick
-from raftmq.node.replica.deadlines import Deadlines
 from raftmq.node.replica.log import LogClock
+from raftmq.node.replica.maintenance_schedule import Deadlines
 
 WALL_MS = 1_700_000_000_000
 

@@ -14,7 +14,7 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import RaftmqError
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Channel,
     Frame,
     PeerInfo,
@@ -25,15 +25,15 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.replica.compaction.segment import Slice, make_slice, read_part
+from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
-from raftmq.node.replica.liveness.leadership import ReplicaEvents
+from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.manager import ReplicaManager, ReplicaSettings
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
+from raftmq.node.replica.snapshots.capture import OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.install import SnapshotFetch
-from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot, capture_snapshot
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import EntryKind, HardState, Membership
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
-from raftmq.node.interfaces import (
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.node.io_interfaces import (
     DropReplica,
     PutEntries,
     PutHeld,

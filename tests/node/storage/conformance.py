@@ -10,8 +10,8 @@ import pytest
 
 from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import HardState
-from raftmq.core.records.entry import LogEntry
-from raftmq.node.interfaces import PutNode, PutReplica, StateKind, StorageError, Store, TruncateFrom
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import PutNode, PutReplica, StateKind, StorageError, Store, TruncateFrom
 from tests.node.storage.build import (
     EVERYTHING,
     GENERATION,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import NODE
 
 

@@ -1,7 +1,7 @@
 """What the stores rely on in the binding and in RocksDB, one test each: a new version that changes it fails here.
 
 Behaviour that was measured, and that the code works around, is tested as it is, not as it should be: when such a
-test fails, the work-around in ``raftmq/node/storage/database.py`` may be taken out.
+test fails, the work-around in ``raftmq/node/storage/rocksdb_wrapper.py`` may be taken out.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import pytest
 from rocksdict import Options, Rdict, ReadOptions, WriteBatch, WriteOptions
 
 from raftmq.common.ids import LogIndex
-from raftmq.node.interfaces import StorageError, StorageStalled
-from raftmq.node.storage.database import Database
+from raftmq.node.io_interfaces import StorageError, StorageStalled
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.options import Tuning, write_options
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import Tuning, write_options
+from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.storage.rocksdb_wrapper import Database
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, mixed_log, put
 from tests.node.storage.conformance import read_all
 

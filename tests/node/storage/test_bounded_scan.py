@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from raftmq.core.records.segment import KEY, RECORD, record_key
+from raftmq.core.records.compacted_segment import KEY, RECORD, record_key
 from raftmq.node.storage import bounded_scan
-from raftmq.node.storage.database import Cursor
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.storage.rocksdb_wrapper import Cursor
 from tests.node.storage.build import GENERATION, held
 
 SKIPS_MAX = 16

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StateKind, StorageError
+from raftmq.node.io_interfaces import Anchor, LostTail, ReplicaRow, StateKind, StorageError
 from raftmq.node.storage import keys
 from raftmq.node.storage.integrity_checks import decode_entry
 from raftmq.node.storage.row_codec import (

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, StoreId
-from raftmq.node.interfaces import DropReplica, PutState, StateKind, StorageError, Store, TruncateFrom, WriteOp
+from raftmq.node.io_interfaces import DropReplica, PutState, StateKind, StorageError, Store, TruncateFrom, WriteOp
 from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, held, put, put_row
 from tests.support.storage.rocks_store import abandon
 

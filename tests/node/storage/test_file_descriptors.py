@@ -13,8 +13,8 @@ from raftmq.common.ids import LogIndex
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.file_descriptors import BESIDE, CLIENTS_MIN, ITSELF, for_clients, for_peers, for_store
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, put, put_row
 
 FILES = 150

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import LogIndex
-from raftmq.node.interfaces import StorageError
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.io_interfaces import StorageError
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, LogBuilder, drop, put, put_row
 from tests.support.storage.verify import flip
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage import resource_exhaustion
-from raftmq.node.storage.options import MIB, Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import MIB, Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, read_marker
 from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all

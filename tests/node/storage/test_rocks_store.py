@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.node.interfaces import StateKind, StorageError, StorageRefused, StorageStalled, Store, WriteOp
-from raftmq.node.storage.database import Database
+from raftmq.node.io_interfaces import StateKind, StorageError, StorageRefused, StorageStalled, Store, WriteOp
 from raftmq.node.storage.keys import Family, group_key, pair_key
-from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import encode_replica
 from tests.node.storage.build import (
     EVERYTHING,
@@ -154,8 +154,8 @@ def test_a_full_disk_is_final_and_loses_nothing_that_was_synced(path: Path) -> N
 
 _FULL = """
 import resource, signal, sys
-from raftmq.node.interfaces import StorageError
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.io_interfaces import StorageError
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import LogBuilder, put
 store, log, synced = RocksStore(sys.argv[1], node=1), LogBuilder(), 0
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -290,7 +290,7 @@ def test_reads_of_other_threads_meet_writes_and_close(path: Path) -> None:
 
 _WRITER = """
 import sys
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import LogBuilder, put, put_row
 store, log = RocksStore(sys.argv[1], node=1), LogBuilder()
 while True:

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
-from raftmq.node.interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
+from raftmq.node.io_interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
 from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, loss, next_boot, suspect
-from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord, read_marker
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
@@ -249,7 +249,7 @@ def test_a_crash_between_the_suspect_rows_and_the_new_marker(
     used(path)
     damage(path)
 
-    dies_at("raftmq.node.storage.open_directory.Marker", path, monkeypatch)
+    dies_at("raftmq.node.storage.startup_verification.Marker", path, monkeypatch)
     store = RocksStore(path, node=NODE)
     rows = store.replicas()
     assert rows or damage is delete_the_log
@@ -266,7 +266,7 @@ def test_a_crash_before_the_suspect_rows_are_written(
     used(path)
     damage(path)
 
-    dies_at("raftmq.node.storage.database.Database.write", path, monkeypatch)
+    dies_at("raftmq.node.storage.rocksdb_wrapper.Database.write", path, monkeypatch)
     store = RocksStore(path, node=NODE)
     assert store.identity.suspect
     assert_suspect(store.replicas(), TERM + 1)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.node.storage.keys import Family, generation_range, pair_key, pair_number, value_number
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, drop, put
 from tests.support.storage.rocks_store import abandon
 

@@ -13,11 +13,11 @@ import pytest
 
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import HardState
-from raftmq.node.interfaces import Anchor, PutEntries, PutReplica, PutState, StateKind, StorageRefused
+from raftmq.node.io_interfaces import Anchor, PutEntries, PutReplica, PutState, StateKind, StorageRefused
 from raftmq.node.storage import row_codec as rows
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, pair_key
-from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Report, Severity, verify
 from tests.node.storage.build import NODE
 from tests.node.storage.whole_disk import GROUPS, TRIMMED, TRIMMED_TO, make_disk, real_log
@@ -213,7 +213,7 @@ def test_a_flipped_bit_in_any_table_or_blob_file_is_found(
 
 def everything(path: Path) -> list[tuple[str, bytes, bytes]]:
     """Every row of every family."""
-    from raftmq.node.storage.database import Database
+    from raftmq.node.storage.rocksdb_wrapper import Database
 
     database = Database(path / "db", Tuning(), create=False, read_only=True)
     try:

@@ -8,13 +8,13 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import HardState
-from raftmq.core.records.segment import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
-from raftmq.node.interfaces import PutHeld, PutReplica, ReplicaRow
+from raftmq.core.records.compacted_segment import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
+from raftmq.node.io_interfaces import PutHeld, PutReplica, ReplicaRow
 from raftmq.node.replica.compaction.segment import CompactionStep, make_slice
-from raftmq.node.replica.replica_rows import trimmed_row
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.replica.stored_metadata import trimmed_row
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Severity, verify
 from tests.node.storage.build import GENERATION, MEMBERS, NODE, put
 from tests.support.replica.base import random_log

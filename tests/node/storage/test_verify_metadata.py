@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, LogIndex, Offset, Term
-from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.snapshot_codec import Table
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind, HardState
-from raftmq.core.records.entry import CHAIN_START, LogEntry
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.interfaces import PutEntries, PutReplica, PutState, ReplicaRow, StateKind
-from raftmq.node.replica.replica_rows import trimmed_row
+from raftmq.node.io_interfaces import PutEntries, PutReplica, PutState, ReplicaRow, StateKind
+from raftmq.node.replica.stored_metadata import trimmed_row
 from raftmq.node.storage import row_codec
 from raftmq.node.storage.verify import verify
 from tests.node.storage.whole_disk import MEMBERS

@@ -15,13 +15,13 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from raftmq.common.auth import audit
 from raftmq.core.metadata import events
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records import entry, membership
+from raftmq.core.records import log_entry, raft_membership_codec
 from raftmq.internal.v1 import groups_pb2, peer_pb2, queues_pb2, storage_pb2
-from raftmq.node.interfaces import StateKind
+from raftmq.node.io_interfaces import StateKind
 from raftmq.node.storage import row_codec, sync_checkpoint
-from raftmq.node.storage.directory import _OURS
+from raftmq.node.storage.data_directory import _OURS
 from raftmq.node.storage.keys import Family
 from raftmq.v1 import types_pb2
 
@@ -129,7 +129,7 @@ NEWER: dict[str, int] = {
     "state TRANSACTION = 19": 10,
     **{f"file {name}": 7 for name in audit.files()},
 }
-"""Lines that came later, and the cluster version from which on they are written: see ``metadata/features.py``."""
+"""Lines that came later, and the cluster version from which on they are written: see ``metadata/feature_gates.py``."""
 
 SENT_ONLY = {"EnsureQueueGroup", "ReadPositionsRequest", "ReadPositionsResponse", "PositionInPartition"}
 """Messages beside the stored ones that nodes only send each other: there, unknown fields are ignored."""
@@ -147,9 +147,9 @@ def stored() -> Iterator[str]:
     yield from (f"family {family.value}" for family in Family)
     yield from (f"state {kind.name} = {kind.value}" for kind in StateKind)
     yield from (f"entry {kind.name} = {kind.value}" for kind in EntryKind)
-    yield f"format of entries = {entry.FORMAT}"
+    yield f"format of entries = {log_entry.FORMAT}"
     yield f"format of events = {events.VERSION}"
-    yield f"format of configurations = {membership.VERSION}"
+    yield f"format of configurations = {raft_membership_codec.VERSION}"
     yield f"format of replicas = {row_codec.REPLICA_FORMAT}"
     yield f"format of stores = {row_codec.STORE_FORMAT}"
     yield f"format of markers = {sync_checkpoint._FORMAT}"

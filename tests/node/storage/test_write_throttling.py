@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.interfaces import StorageStalled
-from raftmq.node.storage.database import Database
+from raftmq.node.io_interfaces import StorageStalled
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.options import Tuning
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.write_throttling import Pace
 
 RATE = 1_000_000

@@ -6,13 +6,22 @@ from pathlib import Path
 from random import Random
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, Term
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind, HardState
 from raftmq.core.records.batch import BATCH_VERSION, check_batch, make_batch
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
-from raftmq.node.interfaces import Anchor, PutEntries, PutReplica, PutState, ReplicaRow, TrimBefore, TrimPoint, WriteOp
-from raftmq.node.storage.options import Tuning
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.node.io_interfaces import (
+    Anchor,
+    PutEntries,
+    PutReplica,
+    PutState,
+    ReplicaRow,
+    TrimBefore,
+    TrimPoint,
+    WriteOp,
+)
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import MEMBERS, NODE
 

@@ -12,7 +12,7 @@ from raftmq.errors import OffsetOutOfRange, Outcome
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.transport.codec import decode_frame, parse_frame
 from raftmq.node.transport.peer_stream import BOOT_METADATA
-from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 
 from .nodes import Recorder, info, replica
 

@@ -10,11 +10,11 @@ from typing import Any
 from grpc import aio
 
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
-from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.core.raft.messages import AppendEntries, AppendReply
 from raftmq.core.raft.types import Entry
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel, Frame, GroupMessage, NodeHeartbeat, PeerInfo, SnapshotPart
+from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, NodeHeartbeat, PeerInfo, SnapshotPart
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport

@@ -10,14 +10,14 @@ from grpc import aio
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import GroupId, LogIndex, NodeId
-from raftmq.common.tls.node import PLAIN_TEXT
+from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.errors import DeadlineExceeded, OffsetOutOfRange, Outcome, Unavailable
 from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
-from raftmq.node.interfaces import Channel
-from raftmq.node.transport import calls, peer_stream
+from raftmq.node.io_interfaces import Channel
+from raftmq.node.transport import peer_rpc_client, peer_stream
 from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.server import PeerServer
-from raftmq.node.transport.wire.connection import CALL_WINDOW, Pings
+from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, Pings
 from tests.support.transport.tls import secured
 
 from .library import OPTIONS, REJECTION, LibraryServer
@@ -42,7 +42,7 @@ def securities(request, tmp_path):
 async def pair(securities, monkeypatch):
     """Our node 1 dials the library's node 2."""
     monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
-    for module in (peer_stream, calls):  # many pings, and none is missed because the machine is busy
+    for module in (peer_stream, peer_rpc_client):  # many pings, and none is missed because the machine is busy
         for name in ("PINGS", "BULK_PINGS"):
             monkeypatch.setattr(module, name, Pings(0.05, 1_000))
     one, two = (

@@ -18,8 +18,16 @@ from raftmq.core.raft.messages import (
     VoteReply,
 )
 from raftmq.core.raft.types import Entry, EntryKind, Membership, SnapshotMeta
-from raftmq.core.records.membership import encode_membership
-from raftmq.node.interfaces import DiskLevel, Frame, GroupMessage, LeaderNotice, LedSet, NodeHeartbeat, NodeHeartbeatAck
+from raftmq.core.records.raft_membership_codec import encode_membership
+from raftmq.node.io_interfaces import (
+    DiskLevel,
+    Frame,
+    GroupMessage,
+    LeaderNotice,
+    LedSet,
+    NodeHeartbeat,
+    NodeHeartbeatAck,
+)
 from raftmq.node.transport.codec import TERM_MAX, Decoded, Lane, decode_frame, encode_frame, parse_frame
 from tests.node.storage.build import sealed
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
 from raftmq.core.raft.messages import TimeoutNow
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Frame, GroupMessage
+from raftmq.node.io_interfaces import Frame, GroupMessage
 from raftmq.node.transport.codec import TERM_MAX, Decoded, MalformedFrame, decode_frame, parse_frame
 from tests.node.storage.build import sealed
 

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from raftmq.common.ids import NodeId
-from raftmq.node.interfaces import Channel, Frame
+from raftmq.node.io_interfaces import Channel, Frame
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.transport import GrpcTransport
 

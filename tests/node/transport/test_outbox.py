@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.node.interfaces import Channel
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport.codec import Lane, Piece
 from raftmq.node.transport.send_queue import MESSAGE_BYTES, OutboxLimits, SendQueue
 

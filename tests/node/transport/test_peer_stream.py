@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 
 from raftmq.common.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_stream import LinkStats
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.wire import inbound as serving
-from raftmq.node.transport.wire.call import Call
-from raftmq.node.transport.wire.connection import Pings
+from raftmq.node.transport.wire.grpc_call import Call
+from raftmq.node.transport.wire.http2_connection import Pings
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay

@@ -14,10 +14,10 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import resolver
-from raftmq.node.transport.calls import accepts_connections
-from raftmq.node.transport.probe import ProbeResult, probe
+from raftmq.node.transport.liveness_probe import ProbeResult, probe
+from raftmq.node.transport.peer_rpc_client import accepts_connections
 from raftmq.node.transport.resolver import Resolver
 from tests.support.transport.shared_port import _nodes
 

@@ -12,12 +12,12 @@ from grpc import aio
 from structlog.testing import capture_logs
 
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Frame
+from raftmq.node.io_interfaces import Frame
 from raftmq.node.transport.codec import encode_frame
+from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_stream import BOOT_METADATA
-from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.wire import inbound
-from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 
 from .library import OPTIONS
 from .nodes import CLUSTER, TIMEOUT_S, Node, RawCall, append, heartbeat, hello, info, open_stream

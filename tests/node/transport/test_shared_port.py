@@ -11,10 +11,10 @@ import pytest
 from raftmq.common.tls.diagnosis import Accepted, accepted_at
 from raftmq.config import NodeConfig, parse
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
-from raftmq.node.transport.encryption import CutOff, check_encryption
-from raftmq.node.transport.probe import ProbeResult, probe
+from raftmq.node.transport.liveness_probe import ProbeResult, probe
+from raftmq.node.transport.tls_compatibility_check import CutOff, check_encryption
 from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from hyperframe import frame as frames
 
-from raftmq.node.transport import calls, server
+from raftmq.node.transport import peer_rpc_client, server
 from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA
 from raftmq.node.transport.wire import headers, inbound
-from raftmq.node.transport.wire.call import CREDIT_BYTES
+from raftmq.node.transport.wire.grpc_call import CREDIT_BYTES
 from raftmq.node.transport.wire.inbound import InboundConnection
 from raftmq.node.transport.wire.outbound import OutboundCall
 from tests.support.transport.wire import GREETING, Wire, dialled, echoing, framed, opening
@@ -23,7 +23,7 @@ LARGE_FRAME = frames.DataFrame(1, framed(bytes(900_000))).serialize()
 
 def accepted_stream(node: Node, *metadata: str) -> Wire:
     wire = Wire(InboundConnection("test:1", node.server._begin))
-    block = headers.pack([(":path", calls.SEND), *((name, "1") for name in metadata)])
+    block = headers.pack([(":path", peer_rpc_client.SEND), *((name, "1") for name in metadata)])
     request = frames.HeadersFrame(1, block, flags=["END_HEADERS"]).serialize()
     wire.connection.data_received(GREETING + request + frames.DataFrame(1, framed(hello())).serialize())
     assert (KEEPALIVE_METADATA.encode() in wire.take()) == bool(metadata)
@@ -70,13 +70,13 @@ async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypa
 
 
 async def test_a_snapshot_part_may_take_longer_than_the_timeout_for_silence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "PART_TIMEOUT_S", 0)
+    monkeypatch.setattr(peer_rpc_client, "PART_TIMEOUT_S", 0)
     wire = dialled()
     call = OutboundCall(wire.connection, "/a/B")
-    part = asyncio.create_task(calls._next_part(call))
+    part = asyncio.create_task(peer_rpc_client._next_part(call))
     for at in range(0, len(LARGE_FRAME), 50_000):
         await asyncio.sleep(0)
         wire.connection.data_received(LARGE_FRAME[at : at + 50_000])
     assert await part == bytes(900_000)
     with pytest.raises(TimeoutError):
-        await calls._next_part(call)
+        await peer_rpc_client._next_part(call)

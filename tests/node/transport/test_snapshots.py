@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import Membership, SnapshotMeta
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     Anchor,
     SnapshotEnd,
     SnapshotEntries,

@@ -12,14 +12,14 @@ import pytest_asyncio
 from grpc import aio
 
 from raftmq.common.tls import node_name
-from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.diagnosis import Accepted, accepted_at
-from raftmq.common.tls.node import PLAIN_TEXT
+from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
-from raftmq.node.interfaces import Channel
-from raftmq.node.transport.calls import identify
-from raftmq.node.transport.probe import ProbeResult, probe
+from raftmq.node.io_interfaces import Channel
+from raftmq.node.transport.liveness_probe import ProbeResult, probe
+from raftmq.node.transport.peer_rpc_client import identify
 from tests.common.tls.files import node_pems, write_node
 from tests.support.transport.tls import AUTHORITY, secured
 

@@ -9,7 +9,7 @@ import uvloop
 
 from raftmq.common.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel
+from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_stream
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat

@@ -16,9 +16,9 @@ from hyperframe import frame as frames
 
 from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.transport.wire import connection as http2
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
+from raftmq.node.transport.wire import http2_connection as http2
+from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection
 from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening

@@ -13,7 +13,7 @@ from typing import Any
 from pamqp import body, commands, frame, header
 from pamqp.commands import Basic, Channel, Confirm, Connection, Exchange, Queue
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 
 TIMEOUT_S = 120
 CAPABILITIES = dict.fromkeys(("consumer_cancel_notify", "connection.blocked", "authentication_failure_close"), True)

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
-from raftmq.protocols.amqp import fields, methods
-from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.protocols.amqp import field_tables, methods
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.records import PROPERTIES_BYTES_MAX, envelope_of, written_record
+from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, written_record
 from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 from raftmq.v1 import types_pb2
 
@@ -62,27 +62,27 @@ def test_every_method_is_written_as_pamqp_reads_it(name: str) -> None:
 @SEEDED
 @given(TABLES)
 def test_tables_are_read_as_pamqp_writes_them_and_as_they_were_written(table: dict) -> None:
-    assert fields.table_of(encode.field_table(table)[4:]) == table
-    assert fields.table_of(fields.table(table)) == table
+    assert field_tables.table_of(encode.field_table(table)[4:]) == table
+    assert field_tables.table_of(field_tables.table(table)) == table
 
 
 def test_values_that_python_has_no_plain_type_for() -> None:
     table = {"at": datetime.fromtimestamp(1_700_000_000, UTC), "price": Decimal("4.99"), "raw": bytearray(b"\xff")}
-    read = fields.table_of(encode.field_table(table)[4:])
+    read = field_tables.table_of(encode.field_table(table)[4:])
     assert read == {"at": 1_700_000_000, "price": Decimal("4.99"), "raw": b"\xff"}
-    assert fields.table(read) == encode.field_table(table)[4:]
+    assert field_tables.table(read) == encode.field_table(table)[4:]
 
 
 def test_tables_in_each_other_end_before_the_stack_does() -> None:
     table = b""
     for _ in range(5_000):
-        table = b"\0F" + fields.long(table)
+        table = b"\0F" + field_tables.long(table)
     with pytest.raises(AmqpError, match="more than 64 levels deep"):
-        fields.table_of(table)
+        field_tables.table_of(table)
 
 
 def test_a_text_is_cut_between_characters() -> None:
-    assert fields.short("é" * 200)[1:].decode() == "é" * 127
+    assert field_tables.short("é" * 200)[1:].decode() == "é" * 127
 
 
 @st.composite
@@ -117,7 +117,7 @@ HEADERS = st.dictionaries(
 
 def with_headers(table: dict) -> bytes:
     others = {"expiration": b"5", "priority": b"\3", "timestamp": b"\xff" * 8}
-    return write_properties({"headers": fields.table(table), **others})
+    return write_properties({"headers": field_tables.table(table), **others})
 
 
 @settings(SEEDED, max_examples=300)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.core.metadata.exchanges import ExchangeKind
-from raftmq.core.metadata.features import batch_bytes_max
+from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.metadata.validation import check_name
 from raftmq.protocols.amqp import declarations
@@ -21,8 +21,8 @@ from raftmq.protocols.amqp.declarations import (
     group_settings,
     own_name,
 )
-from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 
 

@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.transient.directory import Directory, Home, binding_text, place_of
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, binding_text, place_of
 
 HERE, THERE = NodeId(1), NodeId(2)
 EVENTS = ExchangeRecord("events", ExchangeKind.TOPIC)

@@ -7,7 +7,7 @@ from math import inf, nan
 
 import pytest
 
-from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
+from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE
 from raftmq.protocols.amqp.routing import Route
 from raftmq.settings import DELAY_MS_MAX
 

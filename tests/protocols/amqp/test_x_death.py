@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.x_death import (
     VALID_IN,
     closes_cycle,

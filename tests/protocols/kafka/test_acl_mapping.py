@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.kafka.acl_mapping import (
     ANY,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule, with_rules
 from raftmq.common.auth.permissions import Permissions
-from raftmq.common.auth.rules import Operation, Resource, Rule, with_rules
+from raftmq.common.auth.principals import Caller
 from raftmq.protocols.kafka.authorized_operations import NOT_REQUESTED, AclOperation, authorized_operations
 
 

@@ -14,7 +14,7 @@ from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.batch_merging import Appended, Appends
-from raftmq.protocols.kafka.records import RecordHandlers
+from raftmq.protocols.kafka.produce_handlers import RecordHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running

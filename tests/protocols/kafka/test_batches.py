@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import ProducerId
-from raftmq.core.records import kafka
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import (
     check_batch,
     decode_records,
@@ -50,9 +50,9 @@ EXPECTED = [(5 + n, 1_700_000_000_000 + n, *record) for n, record in enumerate(R
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_batch_is_stored_as_it_came_and_read_by_both(codec):
     sent = batch_of(codec)
-    kept = stored(kafka.read_batch(sent), base_offset=5)
-    assert kept.records == sent[kafka.PREFIX_BYTES :]
-    assert read_by_kafka(kafka.write_batch(kept, None)) == EXPECTED
+    kept = stored(kafka_batch.read_batch(sent), base_offset=5)
+    assert kept.records == sent[kafka_batch.PREFIX_BYTES :]
+    assert read_by_kafka(kafka_batch.write_batch(kept, None)) == EXPECTED
     found = decode_records(kept.header, kept.records)
     for record, (_, at_ms, key, value, headers) in zip(found, EXPECTED, strict=True):
         assert (record.key if record.HasField("key") else None) == key
@@ -62,10 +62,10 @@ def test_a_batch_is_stored_as_it_came_and_read_by_both(codec):
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_the_first_record_without_a_key_is_found(codec):
-    batch = kafka.read_batch(batch_of(codec))
+    batch = kafka_batch.read_batch(batch_of(codec))
     assert first_without_key(batch.header, batch.records) == 1
     keyed = [(b"k" * n, b"text " * n, headers) for n, (_, _, headers) in enumerate(RECORDS)]
-    batch = kafka.read_batch(batch_of(codec, records=keyed))
+    batch = kafka_batch.read_batch(batch_of(codec, records=keyed))
     assert first_without_key(batch.header, batch.records) is None
     batch.header.count += 1
     with pytest.raises(CorruptBatch):
@@ -87,11 +87,11 @@ def test_a_batch_of_grpc_is_read_by_kafka():
     )
     kept = stored(made, base_offset=5)
     record_set = types_pb2.RecordSet(records=decode_records(kept.header, kept.records))
-    assert read_by_kafka(kafka.write_batch(kept, record_set)) == EXPECTED
+    assert read_by_kafka(kafka_batch.write_batch(kept, record_set)) == EXPECTED
 
 
 def test_a_producer_is_known_by_its_numbers():
-    header = kafka.read_batch(batch_of(id=7, epoch=2, sequence=40)).header
+    header = kafka_batch.read_batch(batch_of(id=7, epoch=2, sequence=40)).header
     assert (header.producer_id, header.producer_epoch, header.first_sequence, header.count) == (7, 2, 40, 4)
 
 
@@ -100,7 +100,7 @@ def test_kafka_reads_whose_transaction_ends_and_how(commit):
     end = transaction_end(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
     found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
     merge_header(end.header_bytes, into=found.header)
-    batch = MemoryRecords(kafka.write_batch(found, None)).next_batch()
+    batch = MemoryRecords(kafka_batch.write_batch(found, None)).next_batch()
     assert batch.validate_crc()
     assert (batch.is_control_batch, batch.is_transactional, batch.producer_id, batch.producer_epoch) == (
         True, True, 7, 3,
@@ -111,38 +111,38 @@ def test_kafka_reads_whose_transaction_ends_and_how(commit):
 
 def changed(data: bytes, at: int, value: int) -> bytes:
     """With a byte of the payload changed, and the CRC made right again."""
-    payload = bytearray(data[kafka.PREFIX_BYTES :])
+    payload = bytearray(data[kafka_batch.PREFIX_BYTES :])
     payload[at] = value
-    crc = kafka.crc32c(bytes(payload)).to_bytes(4, "big")
-    return data[: kafka.PREFIX_BYTES - 4] + crc + bytes(payload)
+    crc = kafka_batch.crc32c(bytes(payload)).to_bytes(4, "big")
+    return data[: kafka_batch.PREFIX_BYTES - 4] + crc + bytes(payload)
 
 
 def test_what_is_refused():
     sent = batch_of()
     with pytest.raises(CorruptBatch, match="CRC"):
-        kafka.read_batch(sent[:-1] + b"?")
+        kafka_batch.read_batch(sent[:-1] + b"?")
     with pytest.raises(InvalidArgument, match="only the transaction coordinator"):
-        kafka.read_batch(changed(sent, 1, 0x30))
+        kafka_batch.read_batch(changed(sent, 1, 0x30))
     with pytest.raises(InvalidArgument, match="codec 5"):
-        kafka.read_batch(changed(sent, 1, 5))
+        kafka_batch.read_batch(changed(sent, 1, 5))
     with pytest.raises(CorruptBatch, match="is truncated"):
-        kafka.split_batches(sent[:30])
+        kafka_batch.split_batches(sent[:30])
     with pytest.raises(InvalidArgument, match="format 1"):
-        kafka.split_batches(sent[:16] + b"\1" + sent[17:])
-    assert kafka.split_batches(sent + sent) == [sent, sent]
+        kafka_batch.split_batches(sent[:16] + b"\1" + sent[17:])
+    assert kafka_batch.split_batches(sent + sent) == [sent, sent]
 
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_whatever_bytes_come_are_records_or_refused(codec):
     """Readers get an error of raftmq, and hold no more than they may, whatever a producer has sent."""
     rng, sent = Random(codec), batch_of(codec)
-    size = len(sent) - kafka.PREFIX_BYTES
+    size = len(sent) - kafka_batch.PREFIX_BYTES
     for _ in range(300):
         data = sent
         for _ in range(rng.randrange(1, 4)):
             data = changed(data, rng.randrange(size), rng.randrange(256))
         try:
-            batch = kafka.read_batch(data)
+            batch = kafka_batch.read_batch(data)
             decode_records(batch.header, batch.records)
         except RaftmqError:
             pass
@@ -150,8 +150,8 @@ def test_whatever_bytes_come_are_records_or_refused(codec):
 
 @pytest.mark.parametrize("codec", ["gzip", "lz4", "zstd", "snappy"])
 def test_a_small_batch_that_inflates_to_gigabytes_is_refused(codec, monkeypatch):
-    monkeypatch.setattr(kafka, "RAW_SIZE_MAX", 10_000)
-    batch = kafka.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
+    monkeypatch.setattr(kafka_batch, "RAW_SIZE_MAX", 10_000)
+    batch = kafka_batch.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
     with pytest.raises(CorruptBatch, match="decompress"):
         decode_records(batch.header, batch.records)
 
@@ -161,16 +161,16 @@ def test_what_fits_kafkas_limit_fits_here():
     overhead = len(batch_of(records=[(None, bytes(1_000_000), [])])) - 1_000_000
     largest = batch_of(records=[(None, bytes(1_048_588 - overhead), [])])
     assert len(largest) == 1_048_588
-    assert stored(kafka.read_batch(largest)).records == largest[21:]
+    assert stored(kafka_batch.read_batch(largest)).records == largest[21:]
     with pytest.raises(MessageTooLarge, match="1048577 bytes, but the limit is 1048576"):
-        stored(kafka.read_batch(batch_of(records=[(None, bytes(1_048_589 - overhead), [])])))
+        stored(kafka_batch.read_batch(batch_of(records=[(None, bytes(1_048_589 - overhead), [])])))
 
 
 def test_records_have_the_time_of_their_append_where_the_topic_says_so():
-    for batch in (kafka.read_batch(batch_of("lz4")), make_batch([types_pb2.Record(value=b"v", timestamp_ms=5)])):
+    for batch in (kafka_batch.read_batch(batch_of("lz4")), make_batch([types_pb2.Record(value=b"v", timestamp_ms=5)])):
         found = stored(batch)
         records = (
             None if batch.header.codec == types_pb2.CODEC_KAFKA else open_record_set(batch.header, batch.records)[0]
         )
-        written = kafka.write_batch(found, records, by_log=True)
+        written = kafka_batch.write_batch(found, records, by_log=True)
         assert {record[1] for record in read_by_kafka(written)} == {found.append_time_ms}

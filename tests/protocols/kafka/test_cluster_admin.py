@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
 from tests.support.protocols.simulated import NODES, front_end_cluster
 

@@ -12,15 +12,15 @@ from uuid import UUID
 import pytest
 
 from raftmq.common.ids import NodeId
-from raftmq.core.metadata.features import TRANSACTIONS
+from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.consumer_protocol import LEAVE, PAUSE, SESSION_MS, MemberHandlers
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
 from raftmq.protocols.kafka.group_admin import GroupToolHandlers
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName
-from raftmq.protocols.kafka.groups import GroupHandlers
 from raftmq.protocols.kafka.offsets import OffsetHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2

@@ -17,16 +17,16 @@ import structlog
 import uvloop
 
 from raftmq.common.auth.permissions import Permissions
-from raftmq.common.tls.node import PLAIN_TEXT
+from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.resource_limits import MemoryBudget
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
 from raftmq.protocols.kafka.frames import CHUNK_BYTES
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import Handler
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session

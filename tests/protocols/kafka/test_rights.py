@@ -9,20 +9,20 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import Caller
 from raftmq.config import parse
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.encoding import Field
-from raftmq.protocols.kafka.front_end import KafkaHandlers
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.kafka.sasl import SaslHandlers
+from raftmq.protocols.kafka.server import KafkaHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
@@ -61,7 +61,7 @@ async def asked(tmp_path: Path) -> Any:
         handlers = _handlers(node, tmp_path)
         admin, outsider = (_session(node, user) for user in ("admin", "outsider"))
         await node.cluster.ensure_groups_topic(1_000)
-        await admin.call(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
+        await admin.call(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
         join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
         with LoopClock().hurried():  # a new group waits for more members
             joined = await handlers.table[ApiKey.JOIN_GROUP](SimpleNamespace(**join), 1, admin)

@@ -9,8 +9,8 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.segment import encode_record, record_key, sparse_batches
-from raftmq.node.interfaces import BatchRow
+from raftmq.core.records.compacted_segment import encode_record, record_key, sparse_batches
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.protocols.kafka.timestamp_search import NewestRecords, Read, TimeIndex, first_since, last_batch
 from raftmq.v1 import types_pb2
 

@@ -20,11 +20,11 @@ from raftmq.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.transaction_admin import OPEN, TransactionToolHandlers
 from raftmq.protocols.kafka.transactions import TransactionHandlers
 from raftmq.v1 import broker_pb2, transactions_pb2
@@ -40,7 +40,7 @@ class FakeSession:
         self._answers = answers
         self.calls: list[Any] = []
 
-    async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
+    async def call(self, method: rpc_methods.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
         self.calls.append(type(request).FromString(request.SerializeToString()))
         answer = self._answers[method.name.rpartition("/")[2]]
         answer = answer(request) if callable(answer) else answer
@@ -48,11 +48,11 @@ class FakeSession:
             raise answer
         return answer
 
-    def audited(self, _method: rpc.Rpc[Any, Any], _request: Any, operation: Any) -> Any:
+    def audited(self, _method: rpc_methods.Rpc[Any, Any], _request: Any, operation: Any) -> Any:
         return operation
 
-    def authorize(self, method: rpc.Rpc[Any, Any], request: Any) -> None:
-        if method is rpc.PRODUCE and request.topic in self._forbidden:
+    def authorize(self, method: rpc_methods.Rpc[Any, Any], request: Any) -> None:
+        if method is rpc_methods.PRODUCE and request.topic in self._forbidden:
             raise PermissionDenied("no")
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import aiohttp
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 
 Json = dict[str, Any]
 

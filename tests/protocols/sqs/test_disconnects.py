@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from raftmq.protocols.sqs import receiving
+from raftmq.protocols.sqs import receive_and_delete
 from tests.support.protocols.simulated import front_end_cluster
 
 
 def test_messages_that_arrive_together_with_the_disconnect_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
-    poll = receiving._poll
+    poll = receive_and_delete._poll
 
     async def poll_then_disconnect(session, *arguments, **options):
         received = await poll(session, *arguments, **options)
@@ -22,7 +22,7 @@ def test_messages_that_arrive_together_with_the_disconnect_are_released(monkeypa
         async with cluster.sqs(1) as sqs, cluster.sqs(2) as leaving:
             queue = await sqs.create("orders", VisibilityTimeout=3_600)
             await sqs.send(queue, "order")
-            monkeypatch.setattr(receiving, "_poll", poll_then_disconnect)
+            monkeypatch.setattr(receive_and_delete, "_poll", poll_then_disconnect)
             with pytest.raises(ConnectionResetError):
                 await leaving.receive(queue, wait=1)
             await asyncio.sleep(5)  # virtual time

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from raftmq import errors
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.records.batch import check_records
-from raftmq.core.records.header_seals import NO_SEALS
-from raftmq.protocols.sqs import attributes, fields, records
+from raftmq.core.records.header_signatures import NO_SEALS
+from raftmq.protocols.sqs import attributes, record_mapping, request_parameters
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.stored_attributes import Label, label_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS
@@ -99,14 +99,16 @@ def test_any_label_is_read(written: Any) -> None:
 
 @given(ANY_JSON)
 def test_values_are_counted_before_they_are_made_and_strings_are_not(tricky: Any) -> None:
-    text = {"first": tricky, "body": '{"a":[1],\\' * fields.VALUES_MAX}
-    assert fields.json_object(json.dumps(text)) == text
-    assert fields.json_object(json.dumps({**text, "many": [{}] * fields.VALUES_MAX})) is None
-    assert fields.json_object(json.dumps({**text, "many": [""] * 3 * fields.VALUES_MAX})) is None
+    text = {"first": tricky, "body": '{"a":[1],\\' * request_parameters.VALUES_MAX}
+    assert request_parameters.json_object(json.dumps(text)) == text
+    assert request_parameters.json_object(json.dumps({**text, "many": [{}] * request_parameters.VALUES_MAX})) is None
+    assert (
+        request_parameters.json_object(json.dumps({**text, "many": [""] * 3 * request_parameters.VALUES_MAX})) is None
+    )
 
 
-def attributes_in(record: types_pb2.Record) -> records.Attributes:
-    return records.attributes_in(record, records.system_headers(record, NO_SEALS, 0), {})
+def attributes_in(record: types_pb2.Record) -> record_mapping.Attributes:
+    return record_mapping.attributes_in(record, record_mapping.system_headers(record, NO_SEALS, 0), {})
 
 
 def test_attributes_come_back_also_long_ones() -> None:
@@ -116,9 +118,9 @@ def test_attributes_come_back_also_long_ones() -> None:
         "text": {"DataType": "Binary.png", "BinaryValue": base64.b64encode(b"text").decode()},
     }
     record = types_pb2.Record()
-    records.add_attributes(record, records.attributes_of({"MessageAttributes": sent}))
+    record_mapping.add_attributes(record, record_mapping.attributes_of({"MessageAttributes": sent}))
     check_records([record])
-    assert records.attributes_as_json(attributes_in(record)) == sent
+    assert record_mapping.attributes_as_json(attributes_in(record)) == sent
 
 
 @pytest.mark.parametrize(
@@ -131,28 +133,32 @@ def test_attributes_come_back_also_long_ones() -> None:
 )  # fmt: skip
 def test_attributes_that_sqs_refuses(name: str, kind: str, value: str) -> None:
     with pytest.raises(SqsError):
-        records.attributes_of(
+        record_mapping.attributes_of(
             {"MessageAttributes": {name: {"DataType": kind, "StringValue": value, "BinaryValue": value}}}
         )
 
 
-HEADER_NAMES = st.sampled_from(["a", "", "ä", records.TYPES, records.ID, records.ORIGIN, records.SOURCE])
+HEADER_NAMES = st.sampled_from(
+    ["a", "", "ä", record_mapping.TYPES, record_mapping.ID, record_mapping.ORIGIN, record_mapping.SOURCE]
+)
 
 
 @given(st.lists(st.tuples(HEADER_NAMES, st.binary(max_size=4) | ANY_JSON.map(lambda one: json.dumps(one).encode()))))
 def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: list[tuple[str, bytes]]) -> None:
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
-    told = records.attributes_as_json(found := attributes_in(record))
-    assert records.attributes_of({"MessageAttributes": told}) == found
-    system = records.system_headers(record, NO_SEALS, 0)
-    known_by = records.message_id(record, system, b"here", 0, 7)
-    copy = records.moved(record, system, known_by, NO_SEALS)
-    assert records.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
+    told = record_mapping.attributes_as_json(found := attributes_in(record))
+    assert record_mapping.attributes_of({"MessageAttributes": told}) == found
+    system = record_mapping.system_headers(record, NO_SEALS, 0)
+    known_by = record_mapping.message_id(record, system, b"here", 0, 7)
+    copy = record_mapping.moved(record, system, known_by, NO_SEALS)
+    assert record_mapping.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
 
 
 def test_attributes_are_chosen_by_name_or_beginning() -> None:
-    have: records.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
-    chosen = [list(records.Selection(asked).of(have)) for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])]
+    have: record_mapping.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
+    chosen = [
+        list(record_mapping.Selection(asked).of(have)) for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])
+    ]
     assert chosen == [[*have], [*have], ["shop", "shop.id"], ["size"], []]
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import query_protocol
 from raftmq.protocols.sqs.errors import SqsError, no_such_queue
-from raftmq.protocols.sqs.fields import FORBIDDEN
+from raftmq.protocols.sqs.request_parameters import FORBIDDEN
 
 COLOUR = {"colour": {"DataType": "String", "StringValue": "red"}}
 

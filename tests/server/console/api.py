@@ -7,7 +7,7 @@ from typing import Any
 
 import aiohttp
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 
 

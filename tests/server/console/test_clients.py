@@ -8,7 +8,7 @@ import pytest
 from pamqp.commands import Basic
 from playwright.async_api import Page, expect
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.auth import scram
 from tests.protocols.amqp.client import connected, dialled, rejection
 from tests.protocols.sqs.speaker import speaking

@@ -9,10 +9,10 @@ import pytest
 from playwright.async_api import Page, async_playwright, expect
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import TransactionAborted
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from tests.integration.clusters import end
 from tests.server.console.api import Api
 from tests.server.console.conftest import TIMEOUT_MS, window
@@ -246,7 +246,7 @@ async def test_moving_replicas(page: Page, api: Api) -> None:
 
 @pytest.mark.slow
 async def test_draining_one_of_four_nodes(chromium: str, tmp_path: Path) -> None:
-    cluster = LocalCluster(launcher.configuration("four", tmp_path, 4))
+    cluster = LocalCluster(cluster_launcher.configuration("four", tmp_path, 4))
     try:
         await cluster.start_all()
         await cluster.wait_ready()

@@ -12,8 +12,8 @@ import aiohttp
 import pytest
 import typer.main
 
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.cli.main import build
-from raftmq.cli.supervisor import LocalCluster
 from raftmq.core.records.batch import partition_for_key
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from tests.cli.conftest import Command, against, raftmq_command

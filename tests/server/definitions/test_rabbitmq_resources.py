@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import NODE
-from raftmq.common.auth.rules import Operation, Resource, Rule, rule_to_proto
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule, rule_to_proto
+from raftmq.common.auth.principals import NODE
 from raftmq.errors import Unavailable
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.context import ClientContext
-from raftmq.server.definitions.applying import Call, apply_resources
+from raftmq.protocols.client_context import ClientContext
+from raftmq.server.definitions.apply import Call, apply_resources
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
 from raftmq.v1 import admin_pb2, rules_pb2
 from tests.rabbitmq.exports import permission, policy, user
@@ -51,14 +51,14 @@ def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
 ) -> None:
     call, topic = broker(cluster), admin_pb2.CreateTopicRequest(name="payments", partitions=1)
     topic.queue_groups.add(name="workers")
-    on_leader(cluster, call(rpc.CREATE_TOPIC, topic))
+    on_leader(cluster, call(rpc_methods.CREATE_TOPIC, topic))
     policies = [policy("jobs", "^jobs", {"message-ttl": 5}, priority=1), policy("all", "", {"message-ttl": 5})]
     assert states(cluster, tmp_path, {"policies": policies}, call, dry_run=True) == ["missing", "different"]
 
 
 def test_a_policy_waits_for_the_one_that_exempts_queues_from_it(cluster: FrontEndCluster, tmp_path: Path) -> None:
-    async def call(method: rpc.Rpc[Any, Any], request: Any) -> Any:
-        if method is rpc.SET_POLICY and request.policy.name == "keep":
+    async def call(method: rpc_methods.Rpc[Any, Any], request: Any) -> Any:
+        if method is rpc_methods.SET_POLICY and request.policy.name == "keep":
             raise Unavailable("the controller has no leader")
         return await broker(cluster)(method, request)
 
@@ -70,6 +70,6 @@ def test_an_imported_password_does_not_gain_the_permissions_of_an_existing_name(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
     call, rule = broker(cluster), Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))
-    on_leader(cluster, call(rpc.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
+    on_leader(cluster, call(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
     export = {"users": [user("backup", "a"), user("ann", "b")], "permissions": [permission("backup")]}
     assert states(cluster, tmp_path, export, call, dry_run=True) == ["different", "different", "missing"]

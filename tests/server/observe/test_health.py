@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.node.interfaces import DiskLevel
+from raftmq.node.io_interfaces import DiskLevel
 from raftmq.server.observe.health import SYNC_TIMEOUT_S, NodeState, live, ready
 
 WELL = NodeState(disk_open=True, formed=True, replicas_open=True, controller=2, serving=True)

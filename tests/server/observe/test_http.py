@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 
-from raftmq.common.tls.node import PLAIN_TEXT
+from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.config import parse
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.listener import Listener

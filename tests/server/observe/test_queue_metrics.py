@@ -14,13 +14,13 @@ from raftmq.client import Client
 from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueCounts, QueueSettings
 from raftmq.common.ids import GroupId, LeaseId
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import QueueGroup
+from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.invariants import check_numbers
 from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
-from raftmq.node.assembly import NodeCore
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import queue_metrics
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import Outcomes, Sum

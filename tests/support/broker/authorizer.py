@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.auth.permissions import Permissions
-from raftmq.common.auth.rules import Resource, Rule
+from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.security.authentication_policy import Admission

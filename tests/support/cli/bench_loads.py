@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.cli.commands.bench.baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.testing.history.statistics import Percentiles
 
 NOTHING = Percentiles(0.001, 0.001, 0.001, 0.001)

@@ -7,8 +7,8 @@ from typing import Any, cast
 from unittest.mock import Mock
 
 from raftmq.client._net.router import ClusterClock, Router
+from raftmq.client._queue.acknowledgements import Settler
 from raftmq.client._queue.leases import Delivery
-from raftmq.client._queue.settling import Settler
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import (
     RaftmqError,

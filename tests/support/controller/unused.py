@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from tests.node.controller.nodes import Nodes
 

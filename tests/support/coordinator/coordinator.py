@@ -12,7 +12,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import (
     DeadlineExceeded,
 )
-from raftmq.node.coordinator.coordinator import Coordinator, MemberHeartbeat
+from raftmq.node.coordinator.group_coordinator import Coordinator, MemberHeartbeat
 from raftmq.node.replica.log import Proposal
 from tests.node.broker.fakes import image_of, topic_record
 from tests.node.coordinator.fakes import GroupsHost, ManualClock

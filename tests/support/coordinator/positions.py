@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.commands import Change, Commit
 from raftmq.core.consumer_groups.types import Position, TopicPartition

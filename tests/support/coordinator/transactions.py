@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC, CreateTopic
 from raftmq.core.records.batch import partition_for_key

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
-from raftmq.testing.history import launcher
+from raftmq.testing.history import cluster_launcher
 from tests.integration.clusters import end, free_ports
 
 MIB = 2**20
@@ -20,7 +20,7 @@ MIB = 2**20
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     *ports, sqs = free_ports(4)
-    entry = launcher.entry(1, tmp_path_factory.mktemp("sqs"), tuple(ports), sqs_port=sqs)
+    entry = cluster_launcher.entry(1, tmp_path_factory.mktemp("sqs"), tuple(ports), sqs_port=sqs)
     running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,), limits=Limits(produce_memory_bytes=MIB)))
     try:
         await running.start_all()

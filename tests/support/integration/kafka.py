@@ -8,8 +8,8 @@ from collections.abc import Callable
 from confluent_kafka import Producer
 
 import raftmq
-from raftmq.cli.supervisor import LocalCluster
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from tests.integration.workload import until
 
 with warnings.catch_warnings():

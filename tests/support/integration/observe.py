@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
-from raftmq.node.replica.driver import SystemClock
+from raftmq.node.replica.io_driver import SystemClock
 from tests.server.observe.asking import page
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]

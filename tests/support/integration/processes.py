@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftmq.cli import port_owners
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli import process_lookup
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry
 from tests.integration.clusters import end, free_ports
@@ -24,7 +24,7 @@ def configuration(directory: Path, processes: int, hosts: int = 3) -> ClusterCon
         while True:
             (first,) = free_ports(1)
             block = set(range(first, first + PROCESSES_MAX))
-            if not block & taken and not any(port_owners.obstacle(Address("127.0.0.1", port)) for port in block):
+            if not block & taken and not any(process_lookup.obstacle(Address("127.0.0.1", port)) for port in block):
                 taken.update(block)
                 return first
 
@@ -56,4 +56,4 @@ def pids(cluster: LocalCluster, host: int) -> list[int]:
     """Return the pids of a host's broker processes, without its supervisor."""
     pid = cluster.pid(NodeId(host))
     assert pid is not None, f"host {host} is not running"
-    return port_owners.children(pid) or [pid]
+    return process_lookup.children(pid) or [pid]

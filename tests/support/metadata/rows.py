@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftmq.common.auth.rules import Resource, Rule
+from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import GroupId, NodeId, ProducerId
 from raftmq.core.metadata import events
@@ -21,7 +21,7 @@ from raftmq.core.metadata.exchanges import (
     ExchangeKind,
     ExchangeRelabelled,
 )
-from raftmq.core.metadata.features import METADATA_SNAPSHOTS
+from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet

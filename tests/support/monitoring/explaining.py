@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftmq.common.health.health import Snapshot
+from raftmq.common.health.assessment import Snapshot
 from raftmq.common.health.merge_reports import Survey
 from raftmq.common.health.types import (
     ClusterDescription,

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from raftmq.common.ids import Offset, ProducerId
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import is_seen
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
-from raftmq.core.records.entry import LogEntry
-from raftmq.node.interfaces import BatchRow
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 from tests.support.partition.partition_machine import LogBuilder
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
-from raftmq.testing.sim.plan import Plan
+from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.sockets import open_connection

@@ -9,9 +9,9 @@ from typing import Any
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.reading import Fetched
+from raftmq.node.replica.partition_reader import Fetched
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
-from raftmq.node.interfaces import ReplicaRow
+from raftmq.node.io_interfaces import ReplicaRow
 from raftmq.node.replica.leader.append import Ack
 from tests.node.replica.world import World
 

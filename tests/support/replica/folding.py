@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from raftmq.common.ids import NodeId, Offset, ProducerId, Term, Tick
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import is_seen
 from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
-from raftmq.core.records.segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.compaction.segment import read_records, read_segment
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits

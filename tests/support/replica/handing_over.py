@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 from raftmq.common.ids import NodeId
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import World
 

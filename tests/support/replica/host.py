@@ -11,7 +11,7 @@ from raftmq.errors import (
 )
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.reading import Fetched
+from raftmq.node.replica.partition_reader import Fetched
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import Nodes
 from tests.node.replica.appends import append

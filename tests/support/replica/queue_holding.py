@@ -5,11 +5,11 @@ from __future__ import annotations
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
 from raftmq.core.metadata.topics import CreateTopic
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import DataLoss
-from raftmq.node.interfaces import BatchRow
-from raftmq.node.replica.queues.records import Records
-from raftmq.node.replica.queues.requests import SettleKind
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.queues.record_cache import Records
+from raftmq.node.replica.queues.request_types import SettleKind
 from raftmq.settings import TopicSettings
 from tests.node.replica.queue_calls import receive, settle, tokens_of
 from tests.support.replica.host import Partition

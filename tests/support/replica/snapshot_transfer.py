@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, NodeId
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss
-from raftmq.node.interfaces import StorageError, Store
+from raftmq.node.io_interfaces import StorageError, Store
 from tests.node.replica.world import World
 
 T = TypeVar("T")

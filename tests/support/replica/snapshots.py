@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, NodeId
-from raftmq.node.interfaces import SnapshotEntries, SnapshotPart
+from raftmq.node.io_interfaces import SnapshotEntries, SnapshotPart
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.snapshots.outgoing import capture_snapshot
+from raftmq.node.replica.snapshots.capture import capture_snapshot
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, check_disk, fill
 

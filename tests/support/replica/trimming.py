@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import LogIndex, NodeId
-from raftmq.node.interfaces import StorageError
+from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica import log_maintenance
 from raftmq.node.replica.leader.append import Acks
 from tests.node.replica.world import World

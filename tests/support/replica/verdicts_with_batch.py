@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from raftmq.common.ids import NodeId, Offset, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, QueueCommand, QueueOp
 from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.replica.log import Proposal
 from tests.node.replica.world import GROUP as PARTITION
 from tests.node.replica.world import World

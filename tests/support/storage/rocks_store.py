@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 
 
 def abandon(store: RocksStore) -> None:

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftmq.common.tls.authority import Authority
-from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
+from raftmq.common.tls.certificate_authority import Authority
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, NodeTls, Security
 from tests.common.tls.files import node_pems, write_node
 from tests.node.transport.nodes import CLUSTER, Node
 

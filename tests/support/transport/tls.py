@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftmq.common.tls.authority import Authority
-from raftmq.common.tls.node import NodeTls
+from raftmq.common.tls.certificate_authority import Authority
+from raftmq.common.tls.node_credentials import NodeTls
 from tests.common.tls.files import node_pems, write_node
 from tests.node.transport.nodes import CLUSTER, Node
 

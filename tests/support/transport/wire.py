@@ -8,7 +8,7 @@ from hyperframe import frame as frames
 
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.connection import PREFACE, Pings
+from raftmq.node.transport.wire.http2_connection import PREFACE, Pings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection
 from raftmq.node.transport.wire.outbound import OutboundConnection
 

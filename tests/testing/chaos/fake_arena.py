@@ -23,7 +23,7 @@ from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.proxies import Toxic
 from raftmq.testing.chaos.raft_roles import Roles
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.workers import WorkerProcesses
+from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
 
 N1 = NodeId(1)
 WORKER = "worker-1"

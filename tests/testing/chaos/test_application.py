@@ -21,7 +21,7 @@ from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.chaos.report import page, summary
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.history import History
-from raftmq.testing.history.recording import Recorder, of
+from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.support.chaos.verdict import FIRED
 from tests.testing.chaos import short_runs
 

@@ -14,8 +14,8 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.cli.main import build
-from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
@@ -25,7 +25,7 @@ from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.history.jsonl_recorder import Recorder
 from tests.testing.chaos import fake_arena
 
 PLAN = parse("name: x\nshows: y\nduration: 1\nfaults: [{fault: kill, at: 0.1, lasts: 0.1}]", source="x")

@@ -7,9 +7,9 @@ import os
 from typing import Any, cast
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos import observer, verdict
-from raftmq.testing.history.launcher import Processes
-from raftmq.testing.history.recording import Recorder, of
+from raftmq.testing.chaos import cluster_monitor, verdict
+from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.testing.history.events import Events, fault, history, machine, poll, resources, send
 
 SECOND = 1_000_000
@@ -89,7 +89,7 @@ class Written:
 
 async def test_this_process_is_measured() -> None:
     written = Written()
-    observer.write_resources(cast(Processes, Ourselves()), cast(Recorder, written))
+    cluster_monitor.write_resources(cast(Processes, Ourselves()), cast(Recorder, written))
     (held,) = of(written.lines).resources
     assert held.threads >= 1
     assert held.files >= 3
@@ -98,7 +98,7 @@ async def test_this_process_is_measured() -> None:
 
 async def test_strain_is_written_once_a_second() -> None:
     written = Written()
-    watching = asyncio.create_task(observer.watch_machine(cast(Processes, Ourselves()), cast(Recorder, written)))
+    watching = asyncio.create_task(cluster_monitor.watch_machine(cast(Processes, Ourselves()), cast(Recorder, written)))
     async with asyncio.timeout(60):
         await written.any.wait()
     watching.cancel()

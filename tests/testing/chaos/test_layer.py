@@ -13,8 +13,8 @@ import pytest
 
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, StoreId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.interfaces import Channel, Frame, NodeHeartbeat, PeerInfo, SnapshotEnd, SnapshotPart
-from raftmq.node.transport import calls
+from raftmq.node.io_interfaces import Channel, Frame, NodeHeartbeat, PeerInfo, SnapshotEnd, SnapshotPart
+from raftmq.node.transport import peer_rpc_client as calls
 from raftmq.node.transport.server import PeerServer
 from raftmq.testing.chaos import faulty_node
 from raftmq.testing.chaos.faulty_node import FaultyReceiver

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from raftmq.testing.chaos.workloads.base import Load
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 
 async def test_a_worker_can_be_cancelled_just_as_the_load_ends(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from raftmq.testing.chaos import observer
+from raftmq.testing.chaos import cluster_monitor
 
 
 def test_table_files_count_only_once_they_are_deleted(tmp_path: Path) -> None:
@@ -19,6 +19,6 @@ def test_table_files_count_only_once_they_are_deleted(tmp_path: Path) -> None:
         process.stdin.write(b"x")
         assert process.stdout.read(1) == b"x"  # It has started, and closed what it opened for that.
         standard_streams = 3
-        assert observer._resources(process.pid)["files"] == standard_streams + 1
+        assert cluster_monitor._resources(process.pid)["files"] == standard_streams + 1
         paths[0].unlink()
-        assert observer._resources(process.pid)["files"] == standard_streams + 2
+        assert cluster_monitor._resources(process.pid)["files"] == standard_streams + 2

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 from pydantic import TypeAdapter
 
-from raftmq.testing.chaos import disks, faults
+from raftmq.testing.chaos import disk_mounts, faults
 from raftmq.testing.chaos.fault_schema import FaultPlan
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, ld_preload, processes
@@ -95,8 +95,8 @@ async def once(fault: Fault[Any]) -> None:
 @pytest.fixture(autouse=True)
 def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is not the arena's own to do is not done either, and nobody waits for it for long."""
-    monkeypatch.setattr(disks, "cut_power", lambda directory: None)
-    monkeypatch.setattr(disks, "restore_power", lambda directory: None)
+    monkeypatch.setattr(disk_mounts, "cut_power", lambda directory: None)
+    monkeypatch.setattr(disk_mounts, "restore_power", lambda directory: None)
     monkeypatch.setattr(disk, "_damage", lambda path, what: {})
     monkeypatch.setattr(shutil, "rmtree", lambda directory: None)
     for module, name in (
@@ -127,7 +127,7 @@ def _id(plan: dict[str, Any]) -> str:
 async def test_what_had_no_effect_has_not_fired(plan: dict[str, Any], tmp_path: Path) -> None:
     # Writes to this file fail, and not for want of room.
     async with fake_arena.arena(tmp_path, nodes=4 if plan["fault"] == "move-replicas" else 3) as (arena, done):
-        ballast = arena.topology.config.node(1).data_directory / disks.BALLAST
+        ballast = arena.topology.config.node(1).data_directory / disk_mounts.BALLAST
         ballast.symlink_to("/proc/self/oom_score_adj")
         fault = of(plan, arena)
         await once(fault)

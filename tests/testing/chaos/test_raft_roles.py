@@ -18,7 +18,7 @@ from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunCo
 from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.raft_roles import RoleProof, Roles
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.recording import of
+from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.testing.chaos import fake_arena
 from tests.testing.history.events import good, history

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.testing.chaos import disks, shim
+from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.verdict import Level
 from tests.testing.chaos import short_runs
 
@@ -17,7 +17,7 @@ pytestmark = [
 
 
 async def test_all_nodes_lose_what_they_had_not_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disks, "_needs_root", lambda: "no root")
+    monkeypatch.setattr(disk_mounts, "_needs_root", lambda: "no root")
     plan = short_runs.short("[{fault: power-cut, target: all, at: 2, lasts: 1}]", duration=6, acknowledged=100)
     _, verdict, _ = await short_runs.run(plan, tmp_path)
     assert verdict.level is Level.PASS, verdict.reasons

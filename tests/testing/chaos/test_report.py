@@ -9,7 +9,7 @@ from raftmq.testing.chaos.experiment import parse
 from raftmq.testing.chaos.report import charts, page, summary
 from raftmq.testing.chaos.report.charts import Span
 from raftmq.testing.chaos.verdict import judge
-from raftmq.testing.history.recording import of
+from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED
 from tests.testing.history.events import P, good, history, observe, send
 

@@ -10,7 +10,7 @@ import pytest
 from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.shim.unsynced import Synced
+from raftmq.testing.chaos.shim.power_loss import Synced
 from tests.support.chaos.shim import library, process, run_with
 
 __all__ = ["library"]

@@ -15,7 +15,7 @@ from raftmq.testing.chaos.verdict import (
     judge,
     judge_folder,
 )
-from raftmq.testing.history.recording import of
+from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT, leave
 from tests.testing.history.events import Events, final, good, history, send
 

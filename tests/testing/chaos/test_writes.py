@@ -13,10 +13,10 @@ import pytest
 
 from raftmq.common.ids import Generation, LogIndex, StoreId, Term
 from raftmq.core.raft.types import HardState, Membership
-from raftmq.node.interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
+from raftmq.node.io_interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
 from raftmq.node.replica import replica
 from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
 from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
@@ -138,7 +138,7 @@ def test_a_real_process_dies_between_a_vote_and_its_sync(cells: Frames, tmp_path
     code = (
         "from pathlib import Path\nfrom raftmq.testing.chaos import faulty_node\n"
         "from raftmq.testing.chaos.node_faults import SharedCounters\n"
-        "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocks import RocksStore\n"
+        "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocksdb_store import RocksStore\n"
         f"faulty_node.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
         f"store = RocksStore({str(tmp_path / 'data')!r}, node=NODE)\nstore.write([put_row()])\nstore.sync()\n"
         "print('alive', flush=True)\nstore.write([put_row(term=2)])\nprint('too late', flush=True)"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.testing.history.jsonl_recorder import of
 from raftmq.testing.history.properties import all_checks
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from raftmq.testing.history.recording import of
 
 P = "records/0"
 Events = list[dict[str, Any]]

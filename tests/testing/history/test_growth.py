@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from raftmq.testing.history.jsonl_recorder import of
 from raftmq.testing.history.properties.resource_leaks import growth
-from raftmq.testing.history.recording import of
 
 STEADY = {"threads": 20, "files": 60, "memory": 100 << 20, "disk": 10 << 20}
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.testing.chaos.workloads.base import decode, encode
+from raftmq.testing.chaos.workloads.shared_state import decode, encode
 from raftmq.testing.history.history import NEVER, Outcome
-from raftmq.testing.history.recording import Recorder, beside, load, of
+from raftmq.testing.history.jsonl_recorder import Recorder, beside, load, of
 from tests.testing.history.events import P, final, good, history, send
 
 

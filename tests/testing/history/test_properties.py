@@ -6,8 +6,8 @@ import pytest
 
 from raftmq.testing.chaos.experiment import DEFAULT_CHECKS
 from raftmq.testing.history import properties
-from raftmq.testing.history.properties.findings import KEPT_MAX
-from raftmq.testing.history.properties.records import fingerprints
+from raftmq.testing.history.properties.check_result import KEPT_MAX
+from raftmq.testing.history.properties.log_integrity import fingerprints
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from raftmq.testing.history.properties.topics import HEARD_WITHIN_US
 from tests.testing.history.events import (

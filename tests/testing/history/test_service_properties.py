@@ -10,8 +10,8 @@ import pytest
 from raftmq.testing.chaos import experiment
 from raftmq.testing.chaos.experiment import Experiment, schedule
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import of
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from raftmq.testing.history.recording import of
 from tests.testing.history.events import Events, client, fault, history, machine, observe, run, send
 
 SECOND = 1_000_000

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from raftmq.testing.sim.compaction_workload import CompactionPlan
-from raftmq.testing.sim.exhaustive import small_plan
-from raftmq.testing.sim.plan import Plan, Step, draw
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.scenario_generator import Plan, Step, draw
 from raftmq.testing.sim.simulation import run_plan
 from tests.mutants import compaction as bugs
 from tests.testing.sim import expect_clean

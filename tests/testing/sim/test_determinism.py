@@ -10,10 +10,10 @@ from functools import cache
 import pytest
 
 from raftmq.client.types import RecordReceipt
-from raftmq.testing.sim.exhaustive import small_plan
-from raftmq.testing.sim.oracle import Oracle, Send
-from raftmq.testing.sim.plan import draw
+from raftmq.testing.sim.client_history import Oracle, Send
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.queue_workers import QueueWorkers
+from raftmq.testing.sim.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 
 QUEUES = 4

@@ -15,8 +15,8 @@ from raftmq.testing.history.properties.groups import (
     group_owners,
     group_progress,
 )
-from raftmq.testing.sim.groups import GroupHistory
-from raftmq.testing.sim.oracle import Answer, Partition
+from raftmq.testing.sim.client_history import Answer, Partition
+from raftmq.testing.sim.consumer_group_workload import GroupHistory
 
 P = Partition("t0", 0)
 

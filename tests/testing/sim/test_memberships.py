@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.testing.sim.exhaustive import small_plan
-from raftmq.testing.sim.group_plan import GroupPlan, Life
-from raftmq.testing.sim.plan import Plan, Step, draw
+from raftmq.testing.sim.consumer_group_scenario import GroupPlan, Life
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.scenario_generator import Plan, Step, draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from tests.testing.sim import expect_clean
 

@@ -6,10 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from raftmq.testing.sim.pairs import features, run
-from raftmq.testing.sim.pairs.features import PAIR_STATES, Feature, pair_state, pairs_of
-from raftmq.testing.sim.pairs.plan import PairPlan
-from raftmq.testing.sim.plan import Plan, draw
+from raftmq.testing.sim.pairs import feature_catalog
+from raftmq.testing.sim.pairs import runner as run
+from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES, Feature, pair_state, pairs_of
+from raftmq.testing.sim.pairs.feature_selection import PairPlan
+from raftmq.testing.sim.scenario_generator import Plan, draw
 from raftmq.testing.sim.simulation import run_plan, run_seed
 from tests.mutants import backups, compaction, queues
 
@@ -45,13 +46,19 @@ def plan_with(seed: int, *chosen: Feature) -> Plan:
 
 def test_a_pair_is_not_reported_if_one_of_its_features_had_no_effect() -> None:
     """Schedules need a queue group, which this run lacks."""
-    result = run_plan(plan_with(0, features.COMPACT, features.CONSUMER_GROUP, features.SCHEDULES))
+    result = run_plan(plan_with(0, feature_catalog.COMPACT, feature_catalog.CONSUMER_GROUP, feature_catalog.SCHEDULES))
     assert result.passed, result.story()
     assert [state for state in PAIR_STATES if result.states[state]] == ["pair exercised: compact + consumer group"]
 
 
 def test_a_run_with_every_client_and_a_backup_is_deterministic() -> None:
-    chosen = features.TRANSACTIONS, features.QUEUE_LOG, features.CONSUMER_GROUP, features.SCHEDULES, features.BACKUP
+    chosen = (
+        feature_catalog.TRANSACTIONS,
+        feature_catalog.QUEUE_LOG,
+        feature_catalog.CONSUMER_GROUP,
+        feature_catalog.SCHEDULES,
+        feature_catalog.BACKUP,
+    )
     first, second = (run_plan(plan_with(0, *chosen)) for _ in range(2))
     assert first.states["records restored"]
     assert (first.digest, first.states) == (second.digest, second.states)
@@ -60,16 +67,16 @@ def test_a_run_with_every_client_and_a_backup_is_deterministic() -> None:
 @pytest.mark.parametrize(
     ("bug", "chosen", "finding"),
     [
-        (compaction.acks_remove_compacted_keys, (features.COMPACT, features.QUEUE_DELETE_ON_ACK), "P3"),
-        (compaction.tombstones_of_moved_keys_expire, (features.COMPACT, features.ADDED_PARTITIONS), "P4"),
-        (compaction.newest_batch_never_compacted, (features.COMPACT,), "P8 progress: compaction"),
+        (compaction.acks_remove_compacted_keys, (feature_catalog.COMPACT, feature_catalog.QUEUE_DELETE_ON_ACK), "P3"),
+        (compaction.tombstones_of_moved_keys_expire, (feature_catalog.COMPACT, feature_catalog.ADDED_PARTITIONS), "P4"),
+        (compaction.newest_batch_never_compacted, (feature_catalog.COMPACT,), "P8 progress: compaction"),
         (
             compaction.aborted_records_count_as_depth,
-            (features.TRANSACTIONS, features.CONSUMER_GROUP, features.DEPTH_LIMIT),
+            (feature_catalog.TRANSACTIONS, feature_catalog.CONSUMER_GROUP, feature_catalog.DEPTH_LIMIT),
             "P8 progress: partition",
         ),
-        (queues.late_ack_of_another_group, (features.QUEUE_LOG, features.RECREATION), "P6"),
-        (backups.backup_without_consistent_cut, (features.TRANSACTIONS, features.BACKUP), "P2"),
+        (queues.late_ack_of_another_group, (feature_catalog.QUEUE_LOG, feature_catalog.RECREATION), "P6"),
+        (backups.backup_without_consistent_cut, (feature_catalog.TRANSACTIONS, feature_catalog.BACKUP), "P2"),
     ],
 )
 def test_a_known_bug_is_caught(

@@ -7,7 +7,7 @@ import pytest
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Configure
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.testing.sim.queue_model import replay
 from tests.core.partition.queues.build import GROUP, Partition
 

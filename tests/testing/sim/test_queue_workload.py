@@ -13,14 +13,14 @@ import pytest
 
 from raftmq.client.queue_admin import QueueSettings
 from raftmq.client.types import Acks
-from raftmq.core.partition.queues import ops
+from raftmq.core.partition.queues import command_handlers
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.settings import OverflowPolicy
-from raftmq.testing.sim.ack_and_publish import ResultPlan
-from raftmq.testing.sim.exhaustive import small_plan
-from raftmq.testing.sim.plan import Plan, Step, draw
+from raftmq.testing.sim.ack_publish_workload import ResultPlan
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.queue_workload import DEAD, LETTERS, TENDING, QueuePlan
-from raftmq.testing.sim.retention_plan import POLICIES, DepthPlan
+from raftmq.testing.sim.retention_scenario import POLICIES, DepthPlan
+from raftmq.testing.sim.scenario_generator import Plan, Step, draw
 from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.stub_clients import StubClientPlan
 from tests.mutants.queues import (
@@ -268,14 +268,14 @@ def test_no_id_is_stored_twice() -> None:
 
 def closed_when_released(patch: Patch) -> None:
     """What a worker gives back is gone."""
-    settle_one = ops._settle_one
+    settle_one = command_handlers._settle_one
 
     def settled(group: Any, lease: Any, op: Any, *rest: Any) -> Status:
         return settle_one(
             group, lease, replace(op, kind=SettleKind.ACK) if op.kind is SettleKind.RELEASE else op, *rest
         )
 
-    patch.setattr(ops, "_settle_one", settled)
+    patch.setattr(command_handlers, "_settle_one", settled)
 
 
 BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [

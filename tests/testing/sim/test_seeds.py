@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.core.raft.core import Core
+from raftmq.core.raft.replica_state import Core
 from raftmq.testing.sim.simulation import run_seed
 
 SEEDS = 40

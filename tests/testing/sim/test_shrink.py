@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.core.raft.core import Core
+from raftmq.core.raft.replica_state import Core
 from raftmq.testing.sim import seed_runner as module
-from raftmq.testing.sim.plan import Plan, draw
+from raftmq.testing.sim.scenario_generator import Plan, draw
 from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
 

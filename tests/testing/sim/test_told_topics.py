@@ -13,8 +13,8 @@ from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.storage import memory_store
-from raftmq.testing.sim.exhaustive import small_plan
-from raftmq.testing.sim.plan import Step
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.scenario_generator import Step
 from raftmq.testing.sim.simulation import Result, run_plan
 from tests.testing.sim import expect_clean
 

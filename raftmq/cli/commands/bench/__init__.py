@@ -1,17 +1,15 @@
 """``raftmq bench`` benchmarks raftmq, and compares it with the raw gRPC and disk performance of the machine.
 
-    command.py  has one subcommand per benchmark; suite.py has ``all``, for docs/speed.md
-    common.py   has the options, the sequence of a run and the output that all subcommands share
-    cluster.py  provides the cluster under test: a temporary one in a new directory, or a running one
-    workers.py  runs loads in separate processes that start together; load_generators.py has producers and consumers
-    produce.py consume.py end_to_end.py latency.py single_requests.py queue.py failover.py idle_partitions.py
-    restart.py soak.py typical_app.py
-                are the benchmarks
-    baseline.py measures the baseline: gRPC echo and fdatasync
-    resource_usage.py
-                reads the nodes' CPU time, memory and disk writes from /proc
-    result.py markdown.py
-                format the results for the terminal and for documents
+command.py, suite.py    have one subcommand per benchmark, and ``all``, which writes the table in docs/speed.md
+harness.py              has the options, the sequence of a run and the output that all subcommands share
+target_cluster.py       provides the cluster under test: a temporary one in a new directory, or a running one
+load_processes.py       runs loads in separate processes that start together
+load_generators.py      has the producers and consumers of those loads
+machine_baseline.py     measures the baseline: gRPC echo and fdatasync
+resource_usage.py       reads the nodes' CPU time, memory and disk writes from /proc
+result.py, markdown.py  format the results for the terminal and for documents
+
+Each of the other modules is one benchmark.
 
 All benchmarks follow these rules:
 

@@ -5,10 +5,17 @@ from __future__ import annotations
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench.common import DIRECTORY, DirectoryOption, SecondsOption, benchmark_command, measure_floor
+from raftmq.cli.command_runner import JsonOption, run
 from raftmq.cli.commands.bench.consume import consume
 from raftmq.cli.commands.bench.end_to_end import end_to_end
 from raftmq.cli.commands.bench.failover import failover
+from raftmq.cli.commands.bench.harness import (
+    DIRECTORY,
+    DirectoryOption,
+    SecondsOption,
+    benchmark_command,
+    measure_floor,
+)
 from raftmq.cli.commands.bench.idle_partitions import idle
 from raftmq.cli.commands.bench.latency import latency
 from raftmq.cli.commands.bench.produce import produce
@@ -18,7 +25,6 @@ from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.soak import soak
 from raftmq.cli.commands.bench.suite import everything
 from raftmq.cli.commands.bench.typical_app import plain
-from raftmq.cli.runtime import JsonOption, run
 
 app = typer.Typer(
     help="Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",

@@ -13,9 +13,9 @@ from typing import Any, cast
 import grpc.aio
 
 import raftmq
-from raftmq.cli.commands.bench.baseline import OPTIONS
-from raftmq.cli.commands.bench.workers import certificate
-from raftmq.cli.runtime import TLS_VARIABLE
+from raftmq.cli.command_runner import TLS_VARIABLE
+from raftmq.cli.commands.bench.load_processes import certificate
+from raftmq.cli.commands.bench.machine_baseline import OPTIONS
 from raftmq.client import Client
 from raftmq.client._net.connection import NodeChannel, parse_addresses
 from raftmq.client._net.login import Metadata, session_of

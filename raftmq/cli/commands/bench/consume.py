@@ -7,11 +7,11 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import BatchOption, Benchmark, PartitionsOption, SizeOption
+from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, PartitionsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import ConsumeLoad, Setting
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.output import plural
 from raftmq.client import Acks
 from raftmq.testing.history import statistics

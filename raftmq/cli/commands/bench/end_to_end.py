@@ -8,9 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import (
+from raftmq.cli.commands.bench.harness import (
     AcksOption,
     BatchOption,
     Benchmark,
@@ -22,9 +20,11 @@ from raftmq.cli.commands.bench.common import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ConsumeResults, ProduceResults, Setting
+from raftmq.cli.commands.bench.load_processes import working
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.workers import working
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.output import plural
 from raftmq.client import Acks

@@ -12,14 +12,14 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import BatchOption, Benchmark, SizeOption
+from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, SizeOption
 from raftmq.cli.commands.bench.load_generators import ProduceLoad, ProduceResults, Setting
+from raftmq.cli.commands.bench.load_processes import Worker, working
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
-from raftmq.cli.commands.bench.workers import Worker, working
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.client import Acks, TopicDescription
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.testing.history import statistics
 from raftmq.testing.history.statistics import Percentiles

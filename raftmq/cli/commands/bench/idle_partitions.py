@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import Benchmark, SecondsOption
+from raftmq.cli.commands.bench.harness import Benchmark, SecondsOption
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage, watching
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.exit_codes import CommandError
 from raftmq.common.ids import NodeId
 

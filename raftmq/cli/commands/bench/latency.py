@@ -6,15 +6,15 @@ import os
 import time
 from dataclasses import dataclass, field
 
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster, counted
-from raftmq.cli.commands.bench.common import AcksOption, Benchmark, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import connect
+from raftmq.cli.commands.bench.harness import AcksOption, Benchmark, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.load_processes import Signals
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.workers import Signals
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
 from raftmq.cli.commands.produce import AcksName
 from raftmq.client import Acks
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history import statistics
 from raftmq.testing.history.statistics import Sample
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftmq.cli.commands.bench.connection import connect
-from raftmq.cli.commands.bench.workers import Signals
+from raftmq.cli.commands.bench.load_processes import Signals
 from raftmq.cli.output import plural
 from raftmq.client import Acks, BatchReceipt, Consumer, NewRecord, Producer, RecordReceipt, TopicDescription
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.testing.history.statistics import Sample
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster, counted
-from raftmq.cli.commands.bench.common import (
+from raftmq.cli.commands.bench.harness import (
     AcksOption,
     BatchOption,
     Benchmark,
@@ -18,8 +16,10 @@ from raftmq.cli.commands.bench.common import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.load_generators import ProduceResults, Setting, together
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks

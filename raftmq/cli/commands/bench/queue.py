@@ -13,19 +13,19 @@ import grpc.aio
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster, counted
-from raftmq.cli.commands.bench.common import PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import dialled
+from raftmq.cli.commands.bench.harness import PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.load_processes import Signals, run_all, working
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.workers import Signals, run_all, working
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks, TopicDescription
 from raftmq.client.queue_admin import QueueCounts
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history import statistics
 from raftmq.testing.history.charts import Line, Panel
 from raftmq.testing.history.statistics import Sample

@@ -9,11 +9,11 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import Benchmark, PartitionsOption, SizeOption
+from raftmq.cli.commands.bench.harness import Benchmark, PartitionsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Result
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.output import plural
 from raftmq.client import Acks
 from raftmq.common.ids import NodeId

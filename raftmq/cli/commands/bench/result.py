@@ -11,7 +11,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.commands.bench.resource_usage import Usage
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history import statistics
 from raftmq.testing.history.charts import Line, Panel
 from raftmq.testing.history.statistics import Percentiles, Sample

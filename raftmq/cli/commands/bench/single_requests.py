@@ -18,18 +18,18 @@ import typer
 
 import raftmq
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import MANY, Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import AcksOption, PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connection import connect, dialled
+from raftmq.cli.commands.bench.harness import AcksOption, PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import ProduceResults, together
+from raftmq.cli.commands.bench.load_processes import Signals
+from raftmq.cli.commands.bench.machine_baseline import MANY, Floors
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
-from raftmq.cli.commands.bench.workers import Signals
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history import statistics
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 

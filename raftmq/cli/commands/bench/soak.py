@@ -8,9 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import (
+from raftmq.cli.commands.bench.harness import (
     AcksOption,
     BatchOption,
     Benchmark,
@@ -20,10 +18,12 @@ from raftmq.cli.commands.bench.common import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
-from raftmq.cli.durations import duration_option
+from raftmq.cli.duration_options import duration_option
 from raftmq.client import Acks
 from raftmq.testing.history import statistics
 

@@ -11,8 +11,12 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.cli.commands.bench import markdown
-from raftmq.cli.commands.bench.common import (
+from raftmq.cli.commands.bench.consume import consume
+from raftmq.cli.commands.bench.end_to_end import end_to_end
+from raftmq.cli.commands.bench.failover import Victim, failover
+from raftmq.cli.commands.bench.harness import (
     DIRECTORY,
     Benchmark,
     DirectoryOption,
@@ -22,9 +26,6 @@ from raftmq.cli.commands.bench.common import (
     perform,
     where_the_load_is,
 )
-from raftmq.cli.commands.bench.consume import consume
-from raftmq.cli.commands.bench.end_to_end import end_to_end
-from raftmq.cli.commands.bench.failover import Victim, failover
 from raftmq.cli.commands.bench.idle_partitions import idle
 from raftmq.cli.commands.bench.latency import latency
 from raftmq.cli.commands.bench.produce import produce
@@ -33,9 +34,8 @@ from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.typical_app import plain
-from raftmq.cli.durations import duration_option
+from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.errors import RaftmqError
 from raftmq.version import __version__
 

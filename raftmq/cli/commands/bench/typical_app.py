@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import raftmq
-from raftmq.cli.commands.bench.baseline import Floors
-from raftmq.cli.commands.bench.cluster import BenchCluster
-from raftmq.cli.commands.bench.common import Benchmark, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.harness import Benchmark, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.load_processes import Signals
+from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
-from raftmq.cli.commands.bench.workers import Signals
-from raftmq.common.frozen import frozen
+from raftmq.cli.commands.bench.target_cluster import BenchCluster
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history import statistics
 
 CALLERS = 64

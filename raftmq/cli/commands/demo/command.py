@@ -12,20 +12,20 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import output, port_owners
+from raftmq.cli import output, process_lookup
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.cli.commands.demo import dataset
 from raftmq.cli.commands.demo.dataset import Dataset, DatasetError
 from raftmq.cli.commands.demo.failover import Demo, Report
 from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
 from raftmq.cli.commands.demo.progress import View
-from raftmq.cli.durations import duration_option
+from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_of, reading_of
-from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import Address, ClusterConfig, load
 from raftmq.config.certificates import closed
-from raftmq.testing.history.launcher import HOST, entry, free_ports, with_nodes
+from raftmq.testing.history.cluster_launcher import HOST, entry, free_ports, with_nodes
 
 ROWS_MIN = 4
 """The minimum number of rows. A smaller dataset cannot be split at one half and at three quarters."""
@@ -210,7 +210,7 @@ def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
     else:
         pattern = None
         wanted = [(i, f"rack-{i}", (9400 + i, 9500 + i, 9600 + i)) for i in range(1, NODES_MIN + 1)]
-    if any(port_owners.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
+    if any(process_lookup.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
         free = free_ports(3 * len(wanted))
         wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
     nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)

@@ -1,4 +1,5 @@
-"""Runs the flights demo: produce, kill a node, restart it, and read back. checks.py evaluates the results."""
+"""Runs the flights demo: produce, kill a node, restart it, and read back. delivery_verification.py evaluates the
+results."""
 
 from __future__ import annotations
 
@@ -12,17 +13,17 @@ from functools import partial
 from rich.console import RenderableType
 
 import raftmq
-from raftmq.cli.commands.demo import checks
-from raftmq.cli.commands.demo.checks import Check, ReadRecord, SentRecord
+from raftmq.cli.commands.demo import delivery_verification as checks
 from raftmq.cli.commands.demo.dataset import ROW, Dataset
+from raftmq.cli.commands.demo.delivery_verification import Check, ReadRecord, SentRecord
 from raftmq.cli.commands.demo.progress import Advance, View
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Acks, BatchReceipt, Client, Producer, RecordReceipt
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
-from raftmq.testing.history import launcher, statistics
+from raftmq.testing.history import cluster_launcher, statistics
 from raftmq.testing.history.history import Replica
 from raftmq.testing.history.statistics import Percentiles, Sample
 
@@ -176,7 +177,7 @@ class Demo:
     async def _wait_in_sync(self, client: Client, node: NodeId) -> float:
         """Wait until every replica of every partition is in sync, and return the time."""
         try:
-            await launcher.wait_in_sync(client, TOPIC, SETTLE_SECONDS)
+            await cluster_launcher.wait_in_sync(client, TOPIC, SETTLE_SECONDS)
         except TimeoutError as error:
             hint = f"the node's log: {self._cluster.log_file(node)}"
             raise CommandError(str(error), hint=hint, code=ExitCode.FAILED) from error

@@ -15,9 +15,9 @@ from rich.console import RenderableType
 
 import raftmq
 from raftmq.cli.commands.bench import resource_usage
-from raftmq.cli.commands.demo.checks import Check, report
+from raftmq.cli.commands.demo.delivery_verification import Check, report
 from raftmq.cli.commands.demo.progress import View
-from raftmq.cli.supervisor import LocalCluster
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client.queue import QueueMessage
 from raftmq.common.tls.client import Credentials

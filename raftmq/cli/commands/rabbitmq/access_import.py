@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raftmq.cli.commands.rabbitmq.importing import AT_ONCE, ImportResult
+from raftmq.cli.commands.rabbitmq.topology_import import AT_ONCE, ImportResult
 from raftmq.client import Client
 from raftmq.client.access_rules import AccessRule, AccessRules, from_rule, to_rule
 from raftmq.errors import AlreadyExists, PermissionDenied, PreconditionFailed

@@ -19,8 +19,8 @@ from urllib.parse import unquote, urlsplit
 
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.envelopes import route_of
 from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.message_envelope import route_of
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
 
 FORM = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://"

@@ -13,19 +13,19 @@ import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, client_command
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
-from raftmq.cli.commands.rabbitmq.importing import KINDS, ImportResult, carry_out
 from raftmq.cli.commands.rabbitmq.message_transfer import Move
+from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, carry_out
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import reading_of
-from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import from_label
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.exports import Definitions
-from raftmq.server.definitions.rabbitmq.plan import NO_EQUAL, Plan, Remarks, plans_of
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions
+from raftmq.server.definitions.rabbitmq.import_plan import NO_EQUAL, Plan, Remarks, plans_of
 
 app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input import lines
+from raftmq.cli.input import line_reader
 from raftmq.cli.input.line_splitter import RowError, text_of
-from raftmq.server.definitions.rabbitmq.exports import Definitions, validated
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions, validated
 
 EXPORT = "create the file with 'rabbitmqctl export_definitions FILE'"
 _BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
@@ -27,9 +27,9 @@ _CONSOLE_CODE_PAGES = ("cp437", "cp850", "cp1252")
 def read(file: Path, encoding: str | None = None) -> Definitions:
     """Read the definitions from `file`, or from standard input if it is "-". Raises CommandError."""
     try:
-        with nullcontext(sys.stdin.buffer) if file == lines.STDIN else file.open("rb") as opened:
-            return parse(b"".join(lines.chunks(opened.read, unpacks=True)), encoding)
-    except (*lines.Unreadable, RowError) as error:
+        with nullcontext(sys.stdin.buffer) if file == line_reader.STDIN else file.open("rb") as opened:
+            return parse(b"".join(line_reader.chunks(opened.read, unpacks=True)), encoding)
+    except (*line_reader.Unreadable, RowError) as error:
         reason = getattr(error, "strerror", None) or error
         raise CommandError(f"{file}: {reason}", hint=EXPORT, code=ExitCode.USAGE) from None
 

@@ -11,7 +11,7 @@ from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.policies import validated
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.errors import InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented
-from raftmq.server.definitions.rabbitmq.plan import Plan
+from raftmq.server.definitions.rabbitmq.import_plan import Plan
 
 ONLY_IMPORTED = "they apply only to the imported queues and exchanges, and not to those declared later"
 

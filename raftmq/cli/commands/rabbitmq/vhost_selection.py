@@ -15,7 +15,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import Unimplemented
-from raftmq.server.definitions.rabbitmq.exports import Definitions
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 
 
 def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:

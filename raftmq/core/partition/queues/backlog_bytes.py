@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import members
-from raftmq.core.partition.queues.records import WIDTH, Column
+from raftmq.core.partition.queues.record_state import WIDTH, Column
 
 _PARTS = PAGE // WIDTH
 _PART_MASK = (1 << WIDTH) - 1

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 from enum import IntEnum
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.core.partition.queues.settings import QueueSettings
 
@@ -298,7 +298,7 @@ class Hold:
 
     offset: Offset
     record: bytes = field(repr=False)
-    """The record, as encoded by ``raftmq.node.replica.queues.records.pack_held``."""
+    """The record, as encoded by ``raftmq.node.replica.queues.record_cache.pack_held``."""
 
 
 QueueOp = (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.core.partition.queues.group import OPEN_STATES, GroupCounts, Now, QueueGroup, RecordState
+from raftmq.core.partition.queues.delivery_state import OPEN_STATES, GroupCounts, Now, QueueGroup, RecordState
 from raftmq.core.partition.queues.offset_set import OffsetSet
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from raftmq.common.frozen import frozen
-from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.internal.v1 import queues_pb2
 
 RULES, TIMED_RULES, DUE_RULES = 6, 12, 13

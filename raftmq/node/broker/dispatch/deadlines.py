@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from raftmq.common.auth.callers import Caller
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.principals import Caller
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import NoLeader, NotLeader, RaftmqError
 
 MARGIN_MS = 50

@@ -14,11 +14,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from raftmq.common.aligned_timers import next_turn
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Sees, everything
+from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
-from raftmq.common.timers import next_turn
 from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.errors import (
     DeadlineExceeded,
@@ -38,7 +38,7 @@ from raftmq.node.broker.dispatch.client_activity import DELIVERING, ClientActivi
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
 from raftmq.node.broker.dispatch.fan_out import fan_out
-from raftmq.node.broker.dispatch.methods import (
+from raftmq.node.broker.dispatch.method_table import (
     AtNode,
     FanOut,
     Method,
@@ -52,7 +52,7 @@ from raftmq.node.broker.dispatch.methods import (
     build_table,
 )
 from raftmq.node.broker.dispatch.routing import Forwarder, may_route_again, route
-from raftmq.node.broker.dispatch.streams import Send, Stream
+from raftmq.node.broker.dispatch.streaming_rpc import Send, Stream
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.quotas import Allowance, Quotas
 from raftmq.node.broker.security.redaction import retelling

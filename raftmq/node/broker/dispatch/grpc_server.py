@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha import reflection as grpc_reflection
 
 from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import Method, StreamMethod, services
+from raftmq.node.broker.dispatch.method_table import Method, StreamMethod, services
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import FETCHING, FREE, Allowance
 from raftmq.node.net.bind import Listener

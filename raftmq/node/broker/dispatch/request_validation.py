@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 
-from raftmq.common.auth.rules import is_group_name
+from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX, TIMESTAMP_MAX_MS
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from raftmq.common.auth.callers import NODE, Caller
+from raftmq.common.auth.principals import NODE, Caller
 from raftmq.common.ids import NodeId, Term
 from raftmq.core.metadata.nodes import REMOVED_FIELD
 from raftmq.errors import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from raftmq.common.auth.rules import is_own
-from raftmq.common.health.health import Snapshot, count, duration, findings
+from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.health.assessment import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.monitoring.group_diagnostics import name_sources
 from raftmq.v1 import monitoring_pb2, transactions_pb2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import local_name, sibling_name
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.exchanges import ExchangeKind

@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from raftmq.core.metadata.image import PartitionRecord
-from raftmq.core.partition.queues.group import QueueGroup, RecordState
-from raftmq.core.partition.queues.records import ParkedRecord
+from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
+from raftmq.core.partition.queues.record_state import ParkedRecord
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview

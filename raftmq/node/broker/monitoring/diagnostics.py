@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from shlex import quote
 
-from raftmq.common.health.health import Level, Snapshot, count, duration, health, name_nodes
+from raftmq.common.health.assessment import Level, Snapshot, count, duration, health, name_nodes
 from raftmq.common.health.types import (
     ClusterNodeDescription,
     OperationDescription,

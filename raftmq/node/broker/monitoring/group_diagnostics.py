@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from shlex import quote
 
-from raftmq.common.health.health import Level, count, duration
+from raftmq.common.health.assessment import Level, count, duration
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2

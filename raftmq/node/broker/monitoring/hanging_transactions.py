@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
-from raftmq.common.frozen import frozen
-from raftmq.common.health.health import Level, duration
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.health.assessment import Level, duration
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.diagnostics import Explanation

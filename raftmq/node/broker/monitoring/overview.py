@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from raftmq.common.auth.callers import NODE
-from raftmq.common.auth.rules import is_own
-from raftmq.common.health import convert
-from raftmq.common.health.health import Level, Snapshot, health, openness
+from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.principals import NODE
+from raftmq.common.health import protobuf_conversion
+from raftmq.common.health.assessment import Level, Snapshot, health, openness
 from raftmq.common.health.merge_reports import Survey
 from raftmq.common.health.tls_migration import progress
 from raftmq.common.health.types import ClusterDescription, ClusterNodeDescription
@@ -95,7 +95,7 @@ def _joined(
     """
     began = time.thread_time()
     views: dict[int, ClusterDescription] = {
-        node: convert.cluster(answer) for node, answer in answers.items() if not isinstance(answer, str)
+        node: protobuf_conversion.cluster(answer) for node, answer in answers.items() if not isinstance(answer, str)
     }
     removed = {node for view in views.values() for node in view.removed}
     silent: dict[int, str] = {

@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees, everything
-from raftmq.common.auth.rules import Resource
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.histogram import Spread
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.shared_queues import AMQP
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, QueueGroup, RecordState
+from raftmq.core.partition.queues.delivery_state import GroupCounts, QueueCounter, QueueGroup, RecordState
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
@@ -30,8 +30,8 @@ from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, History
 from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.node.controller.controller import Controller
-from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.interfaces import Clock
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import Flow, Traffic
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.queues.queue_leader import log_tick_now

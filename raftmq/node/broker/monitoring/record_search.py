@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import partition_for_key
@@ -21,7 +21,7 @@ from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out, partial
-from raftmq.node.broker.dispatch.methods import MethodHandler, Target
+from raftmq.node.broker.dispatch.method_table import MethodHandler, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import FETCH, unpack
 from raftmq.node.broker.metadata_view import MetadataView

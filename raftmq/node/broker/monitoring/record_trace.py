@@ -16,8 +16,7 @@ from typing import TypeAlias
 
 from raftmq.common.ids import GroupId, LogIndex, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.codec import read_settles
+from raftmq.core.partition.queues.command_codec import read_settles
 from raftmq.core.partition.queues.commands import (
     Cancel,
     Extend,
@@ -30,16 +29,17 @@ from raftmq.core.partition.queues.commands import (
     Settle,
     SettleKind,
 )
-from raftmq.core.partition.queues.group import OPEN_STATES, QueueGroup, RecordState
+from raftmq.core.partition.queues.delivery_state import OPEN_STATES, QueueGroup, RecordState
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION, open_records
-from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.mirrored import record_offsets
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import OffsetOutOfRange
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.partition_reader import OffsetBounds
 from raftmq.node.replica.queues.peek import describe
-from raftmq.node.replica.reading import OffsetBounds
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.v1 import monitoring_pb2, types_pb2
 

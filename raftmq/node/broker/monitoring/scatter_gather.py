@@ -9,7 +9,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftmq.common.auth.callers import NODE, Caller
+from raftmq.common.auth.principals import NODE, Caller
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.cluster_service import OtherNodes

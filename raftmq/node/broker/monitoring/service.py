@@ -8,20 +8,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
-from raftmq.common.auth.rules import Resource
-from raftmq.common.health import convert
-from raftmq.common.health.health import Level, Snapshot
+from raftmq.common.auth.principals import NODE
+from raftmq.common.health import protobuf_conversion
+from raftmq.common.health.assessment import Level, Snapshot
 from raftmq.common.ids import LogIndex, NodeId, Offset, QueueId
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import MethodHandler, Responders, Target
+from raftmq.node.broker.dispatch.method_table import MethodHandler, Responders, Target
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import (
     alerts,
@@ -36,13 +36,13 @@ from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
 from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.monitoring.queue_history import QueueLevels
-from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
 from raftmq.node.broker.monitoring.rate_sampler import Activity, add_queue
 from raftmq.node.broker.monitoring.scatter_gather import PART_MS, AllNodes
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import cluster_pb2, connections_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
@@ -431,7 +431,9 @@ class MonitoringService:
             case "operation_id":
                 operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
                 answer = await dispatcher.call(full_name("Cluster.GetOperation"), operation, own)
-                return diagnostics.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
+                return diagnostics.explain_operation(
+                    protobuf_conversion.operation(answer.operation), self._clock.wall_ms()
+                )
             case _:
                 return diagnostics.explain_cluster(await self._snapshot())
 

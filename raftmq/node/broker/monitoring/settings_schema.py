@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.schema import Kind, Schema
+from raftmq.common.settings_schema import Kind, Schema
 from raftmq.v1 import monitoring_pb2
 
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from raftmq.common.health.health import count
+from raftmq.common.health.assessment import count
 from raftmq.errors import UnknownExchange
-from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import exchanges_pb2
 
 
 async def declare_exchange(planning: PlanContext, request: exchanges_pb2.DeclareExchangeRequest) -> Draft:
-    await planning.validate(rpc.DECLARE_EXCHANGE, request)
+    await planning.validate(rpc_methods.DECLARE_EXCHANGE, request)
     kind = exchanges_pb2.ExchangeKind.Name(request.kind).removeprefix("EXCHANGE_KIND_").lower()
     return Draft(
         f"The {kind} exchange {request.name} will be declared.",
-        rpc.DECLARE_EXCHANGE,
+        rpc_methods.DECLARE_EXCHANGE,
         [request],
         f"Declared exchange {request.name}.",
         command("exchange declare", request.name, type=kind, alternate=request.alternate_exchange),
@@ -23,11 +23,11 @@ async def declare_exchange(planning: PlanContext, request: exchanges_pb2.Declare
 
 
 async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteExchangeRequest) -> Draft:
-    await planning.authorize(rpc.DELETE_EXCHANGE, request)
+    await planning.authorize(rpc_methods.DELETE_EXCHANGE, request)
 
     async def look(planning: PlanContext) -> exchanges_pb2.ExchangeInfo:
         asked = exchanges_pb2.ListExchangesRequest(names=[request.name])
-        found = (await planning.read_as_node(rpc.LIST_EXCHANGES, asked)).exchanges
+        found = (await planning.read_as_node(rpc_methods.LIST_EXCHANGES, asked)).exchanges
         if not found:
             raise UnknownExchange(f"there is no exchange {request.name[:100]!r}", field="name")
         return found[0]
@@ -35,7 +35,7 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
     exchange = await look(planning)
     return Draft(
         f"Exchange {request.name} will be deleted, with {count(len(exchange.bindings), 'binding')}.",
-        rpc.DELETE_EXCHANGE,
+        rpc_methods.DELETE_EXCHANGE,
         [request],
         f"Deleted exchange {request.name}.",
         command("exchange delete", request.name, force=request.force),
@@ -48,10 +48,10 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 
 
 async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Draft:
-    await planning.validate(rpc.BIND, request)
+    await planning.validate(rpc_methods.BIND, request)
     return Draft(
         f"{_records(request)} will be routed to {_destination(request.binding)}.",
-        rpc.BIND,
+        rpc_methods.BIND,
         [request],
         "Added the binding.",
         _command("bind", request),
@@ -59,10 +59,10 @@ async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Dra
 
 
 async def unbind(planning: PlanContext, request: exchanges_pb2.UnbindRequest) -> Draft:
-    await planning.authorize(rpc.UNBIND, request)
+    await planning.authorize(rpc_methods.UNBIND, request)
     return Draft(
         f"{_records(request)} will no longer be routed to {_destination(request.binding)} by this binding.",
-        rpc.UNBIND,
+        rpc_methods.UNBIND,
         [request],
         "Removed the binding.",
         _command("unbind", request),

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
-from raftmq.common.health.health import count, duration
+from raftmq.common.health.assessment import count, duration
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
-from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8
@@ -22,7 +22,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     tried.dry_run = True
 
     async def moves(planning: PlanContext) -> Sequence[groups_pb2.ResetOffset]:
-        offsets: Sequence[groups_pb2.ResetOffset] = (await planning.read(rpc.RESET_OFFSETS, tried)).offsets
+        offsets: Sequence[groups_pb2.ResetOffset] = (await planning.read(rpc_methods.RESET_OFFSETS, tried)).offsets
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
@@ -52,7 +52,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     return Draft(
         f"The offsets of {request.group} in {request.topic.topic} will be reset"
         + (f": {', '.join(effects)}." if effects else "."),
-        rpc.RESET_OFFSETS,
+        rpc_methods.RESET_OFFSETS,
         _pinned(request, offsets) if to == "latest" else [request],
         "Reset the offsets.",
         _reset_command(request),
@@ -100,18 +100,18 @@ def _reset_command(request: groups_pb2.ResetOffsetsRequest) -> str:
 
 
 async def delete_consumer_group(planning: PlanContext, request: groups_pb2.DeleteConsumerGroupRequest) -> Draft:
-    await planning.authorize(rpc.DELETE_CONSUMER_GROUP, request)
+    await planning.authorize(rpc_methods.DELETE_CONSUMER_GROUP, request)
     asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group, without_lag=True)
 
     async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
-        group = await planning.read_as_node(rpc.DESCRIBE_CONSUMER_GROUP, asked)
+        group = await planning.read_as_node(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked)
         if group.members:
             raise GroupNotEmpty(f"group {request.group} has members: stop them first", field="group")
         return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
 
     return Draft(
         f"Group {request.group} will be deleted, with its committed offsets.",
-        rpc.DELETE_CONSUMER_GROUP,
+        rpc_methods.DELETE_CONSUMER_GROUP,
         [request],
         f"Deleted group {request.group}.",
         command("group delete", request.group),
@@ -122,7 +122,7 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
 
 
 async def abort_transaction(planning: PlanContext, request: transactions_pb2.AbortTransactionRequest) -> Draft:
-    await planning.authorize(rpc.ABORT_TRANSACTION, request)
+    await planning.authorize(rpc_methods.ABORT_TRANSACTION, request)
     asked = transactions_pb2.DescribeTransactionRequest(id=request.id)
 
     def which(answer: transactions_pb2.DescribeTransactionResponse) -> tuple[int, ...]:
@@ -130,14 +130,14 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
         return one.producer_id, one.producer_epoch, one.state, answer.started_at.ToMilliseconds()
 
     async def look(planning: PlanContext) -> tuple[int, ...]:
-        return which(await planning.read_as_node(rpc.DESCRIBE_TRANSACTION, asked))
+        return which(await planning.read_as_node(rpc_methods.DESCRIBE_TRANSACTION, asked))
 
-    described = await planning.read_as_node(rpc.DESCRIBE_TRANSACTION, asked)
+    described = await planning.read_as_node(rpc_methods.DESCRIBE_TRANSACTION, asked)
     if described.transaction.state != transactions_pb2.TRANSACTION_STATE_OPEN:
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
         f"Transaction {request.id} will be aborted after {duration(described.transaction.open_for.ToMilliseconds())}.",
-        rpc.ABORT_TRANSACTION,
+        rpc_methods.ABORT_TRANSACTION,
         [request],
         lambda answers: "Aborted the transaction." if answers[0].was_open else "The transaction had already ended.",
         command("transaction abort", request.id),

@@ -6,24 +6,26 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
-from raftmq.common.health.health import count, duration
+from raftmq.common.health.assessment import count, duration
 from raftmq.errors import PreconditionFailed
-from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
-from raftmq.node.broker.rpc import RequestT, Rpc
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.node.broker.rpc_methods import RequestT, Rpc
 from raftmq.v1 import cluster_pb2
 
 
 async def drain_node(planning: PlanContext, request: cluster_pb2.DrainNodeRequest) -> Draft:
     summary = f"Node {request.node_id} will be drained, and gets no new replicas until it is returned to service."
-    return await _operation(planning, rpc.DRAIN_NODE, request, summary, command("cluster drain", request.node_id))
+    return await _operation(
+        planning, rpc_methods.DRAIN_NODE, request, summary, command("cluster drain", request.node_id)
+    )
 
 
 async def add_node(planning: PlanContext, request: cluster_pb2.AddNodeRequest) -> Draft:
     peer = f"{request.peer_host}:{request.peer_port}" if request.peer_host else ""
     summary = f"Node {request.node_id} will be able to hold replicas and lead partitions."
     line = command("cluster add-node", request.node_id, peer=peer)
-    return await _operation(planning, rpc.ADD_NODE, request, summary, line)
+    return await _operation(planning, rpc_methods.ADD_NODE, request, summary, line)
 
 
 async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRequest) -> Draft:
@@ -34,12 +36,12 @@ async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRe
     line = command(
         "cluster move-replica", request.topic, request.partition, from_=request.from_node_id, to=request.to_node_id
     )
-    return await _operation(planning, rpc.MOVE_REPLICA, request, summary, line)
+    return await _operation(planning, rpc_methods.MOVE_REPLICA, request, summary, line)
 
 
 async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) -> Draft:
     summary = "Replicas and leaderships will be spread evenly over the nodes."
-    return await _operation(planning, rpc.BALANCE, request, summary, command("cluster balance"))
+    return await _operation(planning, rpc_methods.BALANCE, request, summary, command("cluster balance"))
 
 
 async def _operation(
@@ -73,12 +75,12 @@ def _begun(answers: Sequence[Any]) -> str:
 
 
 async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLeaderRequest) -> Draft:
-    await planning.authorize(rpc.TRANSFER_LEADER, request)
+    await planning.authorize(rpc_methods.TRANSFER_LEADER, request)
     what = f"{request.topic}/{request.partition}" if request.topic else "the controller"
     who = f"Node {request.to_node_id}" if request.to_node_id else "Another node"
     return Draft(
         f"{who} will become the leader of {what}.",
-        rpc.TRANSFER_LEADER,
+        rpc_methods.TRANSFER_LEADER,
         [request],
         "The leadership is being transferred.",
         command(
@@ -92,19 +94,19 @@ async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLe
 
 
 async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOperationRequest) -> Draft:
-    await planning.authorize(rpc.CANCEL_OPERATION, request)
+    await planning.authorize(rpc_methods.CANCEL_OPERATION, request)
     number = request.operation_id
     asked = cluster_pb2.GetOperationRequest(operation_id=number)
 
     async def runs(planning: PlanContext) -> bool:
-        answer = await planning.read_as_node(rpc.GET_OPERATION, asked)
+        answer = await planning.read_as_node(rpc_methods.GET_OPERATION, asked)
         return bool(answer.operation.state == cluster_pb2.OPERATION_STATE_RUNNING)
 
     if not await runs(planning):
         raise PreconditionFailed(f"operation {number} is not running", field="operation_id")
     return Draft(
         f"Operation {number} will stop, and the moves in progress will be reverted where possible.",
-        rpc.CANCEL_OPERATION,
+        rpc_methods.CANCEL_OPERATION,
         [request],
         f"Operation {number} is being cancelled.",
         command("cluster operations cancel", number),

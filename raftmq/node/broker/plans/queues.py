@@ -8,14 +8,14 @@ from functools import partial
 from typing import Any
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.rules import Resource
-from raftmq.common.health.health import count, numbers
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.health.assessment import count, numbers
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
-from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
-from raftmq.node.broker.plans.draft import (
+from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
+from raftmq.node.broker.plans.plan_builder import (
     Draft,
     PlanContext,
     are,
@@ -27,7 +27,7 @@ from raftmq.node.broker.plans.draft import (
 )
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
-from raftmq.node.broker.queues.move_back import check_duplicates, origins_of
+from raftmq.node.broker.queues.redrive_to_source import check_duplicates, origins_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
 
@@ -41,7 +41,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
     settings = QueueSettings(**values)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
-    await planning.validate(rpc.SET_GROUP, request)
+    await planning.validate(rpc_methods.SET_GROUP, request)
     look = partial(_identity, change.topic, change.group)
     if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} already has a queue group {change.group}", field="group")
@@ -49,7 +49,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     losses = _losses(QueueSettings(), settings)
     return Draft(
         f"Queue group {change.group} will be created on topic {change.topic}, starting {begin}.",
-        rpc.SET_GROUP,
+        rpc_methods.SET_GROUP,
         [request],
         f"Created queue group {change.group}.",
         _set_command(change, values),
@@ -62,14 +62,14 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
 async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
     values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group)
-    await planning.authorize(rpc.SET_GROUP, request)
+    await planning.authorize(rpc_methods.SET_GROUP, request)
     if not values:
         raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
     group = _group(planning, change.topic, change.group)
     after = replace(group.own_settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
-    await planning.validate(rpc.SET_GROUP, request)
+    await planning.validate(rpc_methods.SET_GROUP, request)
     summary, outcome = (
         f"Queue group {group.name} will be changed without interrupting its consumers.",
         "Saved the settings.",
@@ -83,7 +83,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     losses = _losses(group.own_settings, after)
     return Draft(
         summary,
-        rpc.SET_GROUP,
+        rpc_methods.SET_GROUP,
         [request],
         outcome,
         _set_command(change, values),
@@ -117,11 +117,11 @@ def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> 
 
 async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueSubject) -> Draft:
     request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
-    await planning.authorize(rpc.DELETE_GROUP, request)
+    await planning.authorize(rpc_methods.DELETE_GROUP, request)
     group = _group(planning, queue.topic, queue.group)
     return Draft(
         f"Queue group {group.name} will be deleted, with its delivery state and its dead letters.",
-        rpc.DELETE_GROUP,
+        rpc_methods.DELETE_GROUP,
         [request],
         f"Deleted queue group {group.name}.",
         command("queue delete", queue.topic, queue.group),
@@ -132,7 +132,7 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
 
 
 async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupRequest) -> Draft:
-    await planning.authorize(rpc.RESUME_GROUP, request)
+    await planning.authorize(rpc_methods.RESUME_GROUP, request)
     group = _group(planning, request.topic, request.group)
 
     def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
@@ -142,7 +142,7 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 
     return Draft(
         f"Delivery to {group.name} will resume immediately, without waiting for the circuit breaker.",
-        rpc.RESUME_GROUP,
+        rpc_methods.RESUME_GROUP,
         [request],
         outcome,
         command("queue resume", request.topic, request.group, partition=list(request.partitions)),
@@ -150,13 +150,13 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 
 
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
-    await planning.authorize(rpc.PURGE, request)
+    await planning.authorize(rpc_methods.PURGE, request)
     group = _group(planning, request.topic, request.group)
     waiting = await _waiting(planning, request.topic, request.group, request.partitions)
     return Draft(
         f"All waiting messages of {_label(planning, request.topic, group.name)} will be purged: {waiting:,} now, "
         "plus any that arrive meanwhile.",
-        rpc.PURGE,
+        rpc_methods.PURGE,
         [request],
         lambda answers: f"Purged {count(answers[0].purged, 'message')}.",
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
@@ -169,7 +169,7 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
 async def _waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
     """Return the number of a queue group's messages that are neither in flight nor dead-lettered."""
     request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
-    parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, request)).partitions
+    parts = (await planning.read_as_node(rpc_methods.DESCRIBE_GROUP, request)).partitions
     return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
 
 
@@ -196,7 +196,7 @@ def _the_same(topic: str, group: QueueGroupRecord) -> Any:
 
 
 async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
-    await planning.authorize(rpc.REDRIVE, queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
+    await planning.authorize(rpc_methods.REDRIVE, queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
     counted = await _counted(planning, change, redrivable=True)
     requests = _pinned(queue_pb2.RedriveRequest, change, counted)
     number = sum(request.max_messages for request in requests)
@@ -205,7 +205,7 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
         details.append(f"{counted.looping:,} more will stay, because they have reached redrives_max.")
     return Draft(
         f"{count(number, 'dead letter')} will be redriven to {change.group}, with a new set of attempts.",
-        rpc.REDRIVE,
+        rpc_methods.REDRIVE,
         requests,
         partial(_outcome, "redriven", "Redrove", number),
         _command("redrive", change, counted),
@@ -215,13 +215,15 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
 
 
 async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
-    await planning.authorize(rpc.DROP_PARKED, queue_pb2.DropParkedRequest(topic=change.topic, group=change.group))
+    await planning.authorize(
+        rpc_methods.DROP_PARKED, queue_pb2.DropParkedRequest(topic=change.topic, group=change.group)
+    )
     counted = await _counted(planning, change, redrivable=False)
     requests = _pinned(queue_pb2.DropParkedRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     return Draft(
         f"{count(number, 'dead letter')} will be dropped permanently from {change.group}.",
-        rpc.DROP_PARKED,
+        rpc_methods.DROP_PARKED,
         requests,
         partial(_outcome, "dropped", "Dropped", number),
         _command("drop", change, counted),
@@ -232,7 +234,7 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
 
 
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
-    await planning.authorize(rpc.MOVE_BACK, request)
+    await planning.authorize(rpc_methods.MOVE_BACK, request)
     group, image = _group(planning, request.topic, request.group), planning.view.controller.image
     origins = origins_of(image, request.topic)
     warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
@@ -256,7 +258,7 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     return Draft(
         f"{count(request.max_messages, 'message')} will be moved from {_label(planning, request.topic, group.name)} "
         "back to the queues that they came from." + f" Warning: {warning}." * bool(warning),
-        rpc.MOVE_BACK,
+        rpc_methods.MOVE_BACK,
         [request],
         outcome,
         command("queue move-back", request.topic, request.group, max=limit or None, allow_duplicates=bool(warning)),
@@ -277,7 +279,9 @@ async def _counted(
         max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX),
         redrivable=redrivable,
     )
-    counted: monitoring_pb2.CountDeadLettersResponse = await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, request)
+    counted: monitoring_pb2.CountDeadLettersResponse = await planning.read_as_node(
+        rpc_methods.COUNT_DEAD_LETTERS, request
+    )
     if counted.silent_partitions:
         raise Unavailable(
             f"partitions {numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
@@ -285,7 +289,7 @@ async def _counted(
     if not counted.chosen:
         looping = f": {are(counted.looping, 'dead letter')} at the group's redrives_max" * (counted.looping > 0)
         raise PreconditionFailed(f"no dead letter matches{looping}", field="filter")
-    if not planning.may(rpc.COUNT_DEAD_LETTERS, request):
+    if not planning.may(rpc_methods.COUNT_DEAD_LETTERS, request):
         del counted.causes[:]  # errors may quote records
     return counted
 
@@ -320,7 +324,7 @@ async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
         asked = monitoring_pb2.CountDeadLettersRequest(
             topic=request.topic, group=request.group, partition=request.partition, filter=pinned
         )
-        gone += request.max_messages - (await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, asked)).total
+        gone += request.max_messages - (await planning.read_as_node(rpc_methods.COUNT_DEAD_LETTERS, asked)).total
     if gone:
         raise outdated(f"{gone:,} of the selected dead letters have already been redriven or dropped")
 

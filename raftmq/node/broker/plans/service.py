@@ -24,11 +24,11 @@ from raftmq.errors import (
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
-from raftmq.node.broker.plans.draft import Draft, PlanContext, outdated
+from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, outdated
 from raftmq.v1 import plans_pb2
 
 KEPT_S = 15 * 60

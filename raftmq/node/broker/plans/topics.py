@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from raftmq.common.auth.rules import Resource
-from raftmq.common.health.health import count
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.health.assessment import count
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, command, parsed, setting_lines, unless_changed
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, parsed, setting_lines, unless_changed
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, plans_pb2
 
@@ -21,12 +21,12 @@ async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> 
         name=change.name, partitions=change.partitions, replication_factor=change.replication_factor
     )
     TOPIC_SETTINGS.write(values, request)
-    topic = (await planning.validate(rpc.CREATE_TOPIC, request)).topic
+    topic = (await planning.validate(rpc_methods.CREATE_TOPIC, request)).topic
     request.partitions = len(topic.partitions)
     return Draft(
         f"Topic {topic.name} will be created with {count(len(topic.partitions), 'partition')} of "
         f"{count(topic.replication_factor, 'replica')}.",
-        rpc.CREATE_TOPIC,
+        rpc_methods.CREATE_TOPIC,
         [request],
         f"Created topic {topic.name}.",
         command(
@@ -44,13 +44,13 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
     values: dict[str, Any] = parsed(TOPIC_SETTINGS, change.settings)
     request = admin_pb2.AlterTopicRequest(name=change.name, partitions=change.partitions or None)
     TOPIC_SETTINGS.write(values, request)
-    await planning.authorize(rpc.ALTER_TOPIC, request)
+    await planning.authorize(rpc_methods.ALTER_TOPIC, request)
     if not values and not change.partitions:
         raise InvalidArgument("nothing would change: specify a setting or a higher partition count", field="settings")
     topic = await _described(planning, change.name)
     before = TopicSettings(**TOPIC_SETTINGS.given(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
-    await planning.validate(rpc.ALTER_TOPIC, request)
+    await planning.validate(rpc_methods.ALTER_TOPIC, request)
     losses, lines = list(_losses(before, replace(before, **values))), setting_lines(TOPIC_SETTINGS, values, before)
     if change.partitions > len(topic.partitions):
         lines.append(
@@ -61,7 +61,7 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
             lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
         f"Topic {topic.name} will be changed without interrupting its clients.",
-        rpc.ALTER_TOPIC,
+        rpc_methods.ALTER_TOPIC,
         [request],
         "Saved the settings.",
         command("topic alter", change.name, *TOPIC_SETTINGS.words(values), partitions=change.partitions or None),
@@ -88,10 +88,10 @@ def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
 
 async def delete_topic(planning: PlanContext, name: str) -> Draft:
     request = admin_pb2.DeleteTopicRequest(name=name)
-    await planning.authorize(rpc.DELETE_TOPIC, request)
+    await planning.authorize(rpc_methods.DELETE_TOPIC, request)
     topic = await _described(planning, name)
     asked = broker_pb2.ListOffsetsRequest(topic=name, as_far_as_known=True)
-    bounds = (await planning.read_as_node(rpc.LIST_OFFSETS, asked)).partitions
+    bounds = (await planning.read_as_node(rpc_methods.LIST_OFFSETS, asked)).partitions
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
         group.name
@@ -100,7 +100,7 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
     )
     return Draft(
         f"Topic {name} and all its records will be deleted permanently.",
-        rpc.DELETE_TOPIC,
+        rpc_methods.DELETE_TOPIC,
         [request],
         f"Deleted topic {name}.",
         command("topic delete", name),
@@ -115,7 +115,7 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
 
 
 async def _described(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
-    answer = await planning.read_as_node(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
+    answer = await planning.read_as_node(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
     topic: broker_pb2.TopicInfo = answer.topic
     return topic
 

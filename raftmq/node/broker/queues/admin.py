@@ -14,16 +14,16 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.features import DUE_TIMES, PARKINGS_NAMED
+from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, Sought
-from raftmq.core.partition.queues.group import QueueCounter, RecordState
+from raftmq.core.partition.queues.delivery_state import QueueCounter, RecordState
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import (
     OFFSET_MAX,
     duration_ms,
@@ -37,7 +37,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveRequest
-from raftmq.node.replica.queues.requests import GroupDepth
+from raftmq.node.replica.queues.request_types import GroupDepth
 from raftmq.v1 import queue_pb2
 
 LIMIT_MS = 10_000

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.commands import Status
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.requests import ExtendRequest
+from raftmq.node.replica.queues.request_types import ExtendRequest
 
 
 @frozen

@@ -8,7 +8,7 @@ expired or overflowed since a worker last rejected it, and such a copy is not se
 therefore needs a worker or a new topic.
 
 Each copy carries a signature (a seal), and the dead-letter headers of a record without a valid seal are not trusted
-(``records.header_seals``).
+(``records.header_signatures``).
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import groupby
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.ops import UNWORKED
+from raftmq.core.partition.queues.command_handlers import UNWORKED
 from raftmq.core.records.batch import (
     HEADER_NAME_BYTES_MAX,
     PRIORITY_MAX,
@@ -31,7 +31,7 @@ from raftmq.core.records.batch import (
     partition_for_key,
     seal_batch,
 )
-from raftmq.core.records.header_seals import DEAD_LETTER_SEAL, Seals
+from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, Seals
 from raftmq.core.records.headers import (
     DEAD_LETTER_PREFIX,
     OTHER_HEADERS,

@@ -20,14 +20,14 @@ from itertools import groupby
 
 import structlog
 
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.exchanges import Router
-from raftmq.core.metadata.features import PARKINGS_NAMED
+from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Routed
-from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import DataLoss, RaftmqError, Unroutable
 from raftmq.node.broker.dispatch.deadlines import CallContext

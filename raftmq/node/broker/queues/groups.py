@@ -6,11 +6,11 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.core.metadata.features import SWEEPS
+from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
 from raftmq.node.broker.dispatch.request_validation import expect_named
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings

@@ -9,7 +9,7 @@ A delivery token is opaque to clients, and useless without the secret of its lea
 
     version (1)  partition (4)  lease (8)  offset (8)  secret (16)      big-endian
 
-The secret also identifies the queue group and the cluster: see ``replica.queues.lease_scope``.
+The secret also identifies the queue group and the cluster: see ``replica.queues.lease_secrets``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from random import Random
 from typing import Any
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import PartitionId
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, check_group_name
@@ -34,12 +34,12 @@ from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most, milliseconds
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues.requests import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
 

@@ -19,7 +19,7 @@ from hashlib import sha256
 from typing import Any
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import CallerKind
+from raftmq.common.auth.principals import CallerKind
 from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
@@ -28,7 +28,7 @@ from raftmq.core.records.column_decoder import check_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial
-from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
@@ -37,7 +37,7 @@ from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.requests import (
+from raftmq.node.replica.queues.request_types import (
     DeliveryToken,
     ExtendRequest,
     PublishRequest,

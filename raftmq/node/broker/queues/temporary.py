@@ -6,12 +6,12 @@ import asyncio
 import heapq
 from collections.abc import Iterable
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import queue_pb2
 

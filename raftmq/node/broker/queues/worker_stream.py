@@ -18,11 +18,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.principals import NODE
 from raftmq.errors import InvalidArgument, Overloaded, QueuePaused, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.streams import Credit, Stream
+from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.queues import receive
 from raftmq.node.net.interceptor import told
 from raftmq.v1 import queue_pb2

@@ -13,10 +13,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from raftmq.common.auth.acl_rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_own
 from raftmq.common.auth.audit import client_address
-from raftmq.common.auth.callers import Caller, CallerKind
 from raftmq.common.auth.permissions import NAME_CHARACTERS, Permissions
-from raftmq.common.auth.rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_own
+from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, Unauthenticated
 from raftmq.node.broker.security.authorizer import checks_by_method

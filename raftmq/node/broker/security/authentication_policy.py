@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftmq.common.auth.callers import Caller, CallerKind
-from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.auth.acl_rules import Operation, Resource
+from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authorizer import ANYBODY, NEEDS, Authorizer, full_name

@@ -15,12 +15,12 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
+from raftmq.common.auth.acl_rules import BASIC_RESOURCES, Operation, Resource
 from raftmq.common.auth.audit import AuditEvent, AuditLog
-from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller, CallerKind
 from raftmq.common.auth.permissions import Permissions, Sees, everything
-from raftmq.common.auth.producer_ids import ProducerOwners
-from raftmq.common.auth.rules import BASIC_RESOURCES, Operation, Resource
-from raftmq.common.frozen import frozen
+from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller, CallerKind
+from raftmq.common.auth.producer_id_ownership import ProducerOwners
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import (
     InvalidArgument,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.rules import Operation, Resource, is_denied, rights
+from raftmq.common.auth.acl_rules import Operation, Resource, is_denied, rights
+from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.v1.exchanges_pb2 import BindRequest

@@ -13,9 +13,9 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policy_effects import policy_of_topic
+from raftmq.core.metadata.policy_reconciliation import policy_of_topic
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.settings import (
     NO_LIMIT,

@@ -10,13 +10,13 @@ from urllib.parse import unquote
 
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.callers import ANONYMOUS, Caller, certified_name
+from raftmq.common.auth.principals import ANONYMOUS, Caller, certified_name
 from raftmq.common.auth.sessions import PREFIX
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.quotas import client_of
 from raftmq.node.net.interceptor import Context
-from raftmq.node.net.listener_profile import DEFAULT_PROFILE, ListenerProfile, current_listener
+from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tls_sniffing import origin
 
 _OWN = f"Bearer {PREFIX}"

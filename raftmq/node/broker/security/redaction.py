@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from raftmq.common import grpc_status
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
-from raftmq.common.auth.rules import Resource
 from raftmq.errors import QueueFull
-from raftmq.node.broker.dispatch.methods import Respond
+from raftmq.node.broker.dispatch.method_table import Respond
 from raftmq.v1 import exchanges_pb2
 
 

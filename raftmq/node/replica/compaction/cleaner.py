@@ -34,8 +34,8 @@ from typing import TYPE_CHECKING
 import structlog
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.segment import SegmentRow
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.errors import DataLoss, Unavailable
 from raftmq.node.replica.compaction.segment import SLICE_BYTES, CompactionStep, Slice, make_slice
 

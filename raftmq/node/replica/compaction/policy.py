@@ -29,16 +29,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset
-from raftmq.common.timers import next_turn
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import CompactCommand, TrimCommand
 from raftmq.core.partition.compaction import following, old_deletions
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.compaction.segment import expired_before, oldest_record
 from raftmq.node.replica.log import Extents, Proposal
 

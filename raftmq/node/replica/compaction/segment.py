@@ -37,14 +37,12 @@ from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, ProducerId, Term
 from raftmq.core.partition.transactions import Aborted
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
 from raftmq.core.records.column_decoder import decode_keys
-from raftmq.core.records.entry import CorruptEntry, LogEntry
-from raftmq.core.records.mirrored import record_offsets
-from raftmq.core.records.segment import (
+from raftmq.core.records.compacted_segment import (
     DELETION,
     KEY,
     RECORD,
@@ -64,8 +62,10 @@ from raftmq.core.records.segment import (
     record_key,
     sparse_batches,
 )
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import RaftmqError
-from raftmq.node.interfaces import BatchRow, StorageError, Store
+from raftmq.node.io_interfaces import BatchRow, StorageError, Store
 from raftmq.v1 import types_pb2
 
 SLICE_BYTES = 512 * 1024

@@ -12,7 +12,7 @@ from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import NamedTuple
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.histogram import SECONDS, Histogram
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
@@ -20,7 +20,7 @@ from raftmq.core.partition.queues.commands import Settle
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.records.batch import CheckedBatch, PlainRecords, Sized
 from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
-from raftmq.node.interfaces import BatchRow
+from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.settings import NO_LIMIT, DepthLimit, Overflow

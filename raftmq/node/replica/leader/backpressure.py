@@ -8,13 +8,13 @@ from functools import partial
 
 import structlog
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, PartitionId, QueueId, Tick
+from raftmq.core.metadata.cross_protocol_queues import apply_shared_limits
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.metadata.shared_queues import apply_shared_limits
-from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import QueueFull
-from raftmq.node.interfaces import Clock
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import AppendRequest
 from raftmq.node.replica.leader.depth_limits import DepthContext, rooms
 from raftmq.node.replica.log_maintenance import LogMaintenance

@@ -25,21 +25,21 @@ from heapq import merge
 from itertools import chain, islice
 from zlib import crc32
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, QueueId, Term, Tick
-from raftmq.core.consumer_groups.consumed_offsets import NOBODY, Consumers
+from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.command_handlers import SWEPT_TO_PARK_MAX
 from raftmq.core.partition.queues.commands import Settle
-from raftmq.core.partition.queues.group import QueueGroup
-from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.offset_set import WIDTH, OffsetSet
-from raftmq.core.partition.queues.ops import SWEPT_TO_PARK_MAX
+from raftmq.core.partition.queues.state_machine import Queues
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
-from raftmq.core.records.entry import ROW_BYTES
+from raftmq.core.records.log_entry import ROW_BYTES
 from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
 from raftmq.node.replica.leader.backlog_size import SPARE, Depth, measured, start_that_fits
-from raftmq.node.replica.leader.value_bytes import AppendedValues, value_bytes_of
+from raftmq.node.replica.leader.payload_size_tracker import AppendedValues, value_bytes_of
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import DepthLimit, Overflow

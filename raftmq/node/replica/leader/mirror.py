@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from raftmq.common.ids import Offset, Tick
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.mirror import MirrorState
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import MirrorFenced, PreconditionFailed
 from raftmq.node.replica.replica import Replica
 

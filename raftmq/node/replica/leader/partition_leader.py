@@ -18,11 +18,11 @@ from typing import NamedTuple, cast
 
 from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.message_ids import NamedBatch, Overlay, Window
-from raftmq.core.partition.producers import Duplicate, LogPosition, joined, knows_end
-from raftmq.core.partition.queues.codec import add_settles
+from raftmq.core.partition.message_deduplication import NamedBatch, Overlay, Window
+from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, knows_end
+from raftmq.core.partition.queues.command_codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import EntryKind, earlier
 from raftmq.core.records.batch import (
@@ -33,7 +33,7 @@ from raftmq.core.records.batch import (
     merge_records,
     transaction_end,
 )
-from raftmq.core.records.record_ids import only
+from raftmq.core.records.deduplication_ids import only
 from raftmq.errors import (
     InvalidArgument,
     LeaseExpired,

@@ -18,11 +18,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import ProducerId
 
 if TYPE_CHECKING:
-    from raftmq.core.partition.producers import ProducerState
+    from raftmq.core.partition.producer_state import ProducerState
     from raftmq.core.records.batch import CheckedBatch
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftmq.common.aligned_timers import turn_after
 from raftmq.common.ids import NodeId, ReplicaId, Tick
-from raftmq.common.timers import turn_after
 from raftmq.core.raft.config import RaftConfig
 
 if TYPE_CHECKING:

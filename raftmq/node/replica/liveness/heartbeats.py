@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.node.interfaces import Clock, DiskLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.io_interfaces import Clock, DiskLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.leadership_deltas import LedGroups, differences
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftmq.common.ids import GroupId, Term
-from raftmq.node.interfaces import LedSet
+from raftmq.node.io_interfaces import LedSet
 
 _LEFT = Term(0)
 """Marks a group that has left the set. No leader ever has term 0."""

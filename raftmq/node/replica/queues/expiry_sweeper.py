@@ -19,17 +19,17 @@ from math import ceil, inf
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Offset
-from raftmq.common.schema import NUMBER_MAX
+from raftmq.common.settings_schema import NUMBER_MAX
+from raftmq.core.partition.queues.command_handlers import excess, sweeps_only_known, swept_max
 from raftmq.core.partition.queues.commands import Cause, QueueAnswer, Sweep, Swept
-from raftmq.core.partition.queues.group import Now, QueueGroup
-from raftmq.core.partition.queues.machine import Due
-from raftmq.core.partition.queues.ops import excess, sweeps_only_known, swept_max
+from raftmq.core.partition.queues.delivery_state import Now, QueueGroup
 from raftmq.core.partition.queues.settings import DUE_RULES
+from raftmq.core.partition.queues.state_machine import Due
 from raftmq.errors import DeadlineExceeded, NotReady, RaftmqError
 from raftmq.node.replica.leader.depth_limits import QueueGroupDepth
-from raftmq.node.replica.queues.lookahead import STEP_AHEAD, has_room, idle_count
 from raftmq.node.replica.queues.pending_receives import PendingReceive
-from raftmq.node.replica.queues.records import ENQUEUE_MAX, held_wall_ms
+from raftmq.node.replica.queues.read_ahead import STEP_AHEAD, has_room, idle_count
+from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, held_wall_ms
 from raftmq.settings import Overflow
 
 if TYPE_CHECKING:

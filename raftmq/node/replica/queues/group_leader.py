@@ -38,8 +38,8 @@ from raftmq.core.partition.queues.commands import (
     SettleKind,
     Status,
 )
-from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
-from raftmq.core.partition.queues.records import Processed
+from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
+from raftmq.core.partition.queues.record_state import Processed
 from raftmq.errors import (
     DeadlineExceeded,
     LeadershipLost,
@@ -53,12 +53,13 @@ from raftmq.errors import (
 )
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
-from raftmq.node.replica.queues import peek, settling
+from raftmq.node.replica.queues import acknowledgements as settling
+from raftmq.node.replica.queues import peek
 from raftmq.node.replica.queues.expiry_sweeper import Sweeper
-from raftmq.node.replica.queues.lease_scope import LeaseScope
-from raftmq.node.replica.queues.lookahead import Lookahead
+from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, PendingReceives, still_leased
-from raftmq.node.replica.queues.requests import (
+from raftmq.node.replica.queues.read_ahead import Lookahead
+from raftmq.node.replica.queues.request_types import (
     Delivery,
     GroupDepth,
     PublishRequest,

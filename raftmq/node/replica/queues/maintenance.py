@@ -19,26 +19,26 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from raftmq.common.frozen import frozen
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, Offset, QueueId, Term
-from raftmq.common.timers import next_turn
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Drop, Hold, Overflowed
-from raftmq.core.partition.queues.group import Now
+from raftmq.core.partition.queues.delivery_state import Now
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.clock_checkpoints import tick_draft
-from raftmq.node.replica.deadlines import Deadlines
 from raftmq.node.replica.leader.depth_limits import QueueGroupDepth, rooms
 from raftmq.node.replica.log import Extents
+from raftmq.node.replica.maintenance_schedule import Deadlines
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.queues.lookahead import WAITING_MAX
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.queue_leader import QueueLeader
-from raftmq.node.replica.queues.queue_leaders import LocalQueues
-from raftmq.node.replica.queues.records import pack_held
+from raftmq.node.replica.queues.read_ahead import WAITING_MAX
+from raftmq.node.replica.queues.record_cache import pack_held
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)

@@ -9,15 +9,15 @@ from heapq import merge
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Redrive, Redriven, Routed
-from raftmq.core.partition.queues.group import QueueGroup, RecordState
+from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
 from raftmq.core.partition.queues.leases import Lease
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.node.replica.queues.records import ENQUEUE_MAX, DecodedBatch
-from raftmq.node.replica.queues.requests import GroupDepth
+from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, DecodedBatch
+from raftmq.node.replica.queues.request_types import GroupDepth
 from raftmq.v1 import types_pb2
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from itertools import chain
 
 from raftmq.common.ids import LeaseId, QueueId
 from raftmq.core.partition.queues.commands import GRANT_MAX, Granted
-from raftmq.core.partition.queues.group import QueueGroup
-from raftmq.node.replica.queues.requests import ReceiveRequest
+from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
 """Number of the most recent calls per partition that can be retried."""

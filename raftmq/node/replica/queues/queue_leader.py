@@ -20,8 +20,8 @@ from raftmq.common.ids import GroupId, Offset, QueueId, Tick
 from raftmq.config.models import MESSAGE_BYTES_MAX
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, QueueOp, Remove, Reserve, bytes_at_most
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import is_seen
 from raftmq.core.raft import errors as raft
 from raftmq.errors import (
@@ -34,17 +34,17 @@ from raftmq.errors import (
     RaftmqError,
     UnknownQueueGroup,
 )
-from raftmq.node.interfaces import BatchRow, Clock
+from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.replica.clock_checkpoints import tick_draft
 from raftmq.node.replica.leader.partition_leader import OVERLOAD_RETRY_MS, AlreadyProcessed, PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.partition_reader import Visibility, complete_future
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.pending_receives import ReceiveRetries
-from raftmq.node.replica.queues.records import RecordCache, Records, without_messages
+from raftmq.node.replica.queues.record_cache import RecordCache, Records, without_messages
 from raftmq.node.replica.queues.settings import SettingsContext
-from raftmq.node.replica.reading import Visibility, complete_future
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from raftmq.core.metadata.features import DRAIN_SHARED, DUE_TIMES, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
+from raftmq.core.metadata.feature_gates import DRAIN_SHARED, DUE_TIMES, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.settings import (
     DUE_RULES,
@@ -27,7 +27,7 @@ class SettingsContext(NamedTuple):
     cluster_version: int
     """The version that all nodes support."""
     cluster_id: str = ""
-    """The id of the cluster, which goes into the secrets of leases (see ``lease_scope``)."""
+    """The id of the cluster, which goes into the secrets of leases (see ``lease_secrets``)."""
 
     @property
     def is_exact(self) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from raftmq.core.partition.queues.leases import Leases
-from raftmq.node.replica.queues.requests import ReceiveRequest
+from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 GONE_AFTER_S = 5.0
 """A worker loses its place after this long without a call. The active worker must also be without a lease."""

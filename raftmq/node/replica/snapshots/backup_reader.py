@@ -1,6 +1,6 @@
 """Serves backups from this node's replicas: committed entries, and the matching state at one point in time.
 
-These are the same parts as in a snapshot for another replica (``outgoing.py``), but read separately. The state of all
+These are the same parts as in a snapshot for another replica (``capture.py``), but read separately. The state of all
 partitions is captured almost at once, and their logs, which never change, are read slowly afterwards. Neither replicas
 that need a snapshot nor producers wait behind backups: logs are read off the event loop, at no more than `bytes_per_s`
 in total.
@@ -12,13 +12,13 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
 from raftmq.errors import DataLoss, NotReady, Overloaded, PreconditionFailed
-from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotPart, SnapshotSegment, StorageError
+from raftmq.node.io_interfaces import ReplicaRow, SnapshotEntries, SnapshotPart, SnapshotSegment, StorageError
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.outgoing import PART_BYTES, OutgoingSnapshot, capture_snapshot
+from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of
 
 AT_ONCE = 4

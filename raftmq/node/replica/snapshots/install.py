@@ -20,18 +20,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Term
-from raftmq.core.metadata.machine import MetadataMachine
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
-from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows
-from raftmq.core.records.membership import decode_membership
-from raftmq.core.records.segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
+from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.state_machine_factory import AnyMachine, new_machine
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     DiskLevel,
     PutEntries,
     PutHeld,
@@ -48,7 +48,7 @@ from raftmq.node.interfaces import (
 from raftmq.node.replica.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.outgoing import StateRow, digest
+from raftmq.node.replica.snapshots.capture import StateRow, digest
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager

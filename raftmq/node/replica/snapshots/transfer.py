@@ -19,9 +19,9 @@ import structlog
 
 from raftmq.common.histogram import Histogram
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, Overloaded, RaftmqError, Unavailable
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     BatchRow,
     SnapshotEntries,
     SnapshotPart,
@@ -33,8 +33,8 @@ from raftmq.node.interfaces import (
 from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.install import SnapshotFetch
-from raftmq.node.replica.snapshots.outgoing import PART_BYTES, OutgoingSnapshot, capture_snapshot
 
 T = TypeVar("T")
 

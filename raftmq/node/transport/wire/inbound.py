@@ -8,13 +8,13 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError
 from raftmq.node.net.interceptor import CallCounts, status_of
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.call import CREDIT_BYTES, Call
-from raftmq.node.transport.wire.connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
+from raftmq.node.transport.wire.grpc_call import CREDIT_BYTES, Call
 from raftmq.node.transport.wire.headers import Headers
+from raftmq.node.transport.wire.http2_connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
 
 ARRIVAL_S = 10.0
 """Timeout for a connection's handshake, and for the first message of a call. For a large message it is renewed as long

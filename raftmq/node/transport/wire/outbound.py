@@ -13,13 +13,13 @@ from aiohappyeyeballs import start_connection
 from raftmq.common import grpc_status
 from raftmq.common.grpc_status import WireStatus
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.node import Security
+from raftmq.common.tls.node_credentials import Security
 from raftmq.errors import RaftmqError
 from raftmq.node.transport.resolver import resolve
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.call import Call
-from raftmq.node.transport.wire.connection import NUMBER_MAX, Connection, Pings
+from raftmq.node.transport.wire.grpc_call import Call
 from raftmq.node.transport.wire.headers import Headers, is_http_error
+from raftmq.node.transport.wire.http2_connection import NUMBER_MAX, Connection, Pings
 
 HEAD_START_S = 0.25
 """How long each address of a name is tried before the next one is tried in parallel (Happy Eyeballs)."""

@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
-from raftmq.protocols.amqp.context import AmqpContext, Progress
-from raftmq.protocols.amqp.transient.directory import Directory, Key
+from raftmq.protocols.amqp.shared_state import AmqpContext, Progress
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, Key
 
 TELL = "raftmq.amqp/Tell"
 TELL_MS = 3_000

@@ -14,10 +14,10 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from raftmq.errors import QueueFull
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Message, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Message, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.shared_state import AmqpContext
 
 
 class QueueRegistry(Protocol):
@@ -54,7 +54,7 @@ class MemoryQueue(Queue):
         super().__init__(key, declared, registry.consumers_changed)
         self.born = time.time_ns()
         self.bindings: dict[str, None] = {}
-        """The queue's bindings, serialized by ``directory.binding_text``."""
+        """The queue's bindings, serialized by ``cluster_registry.binding_text``."""
         self.remote_consumers = 0
         """The number of consumers that represent another node."""
         self.had_consumers = False

@@ -11,12 +11,12 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import Exhausted, QueueFull, RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.protocols.amqp.consumer_selection import Demand
-from raftmq.protocols.amqp.context import AmqpContext
-from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.leased_queue import ReceiveResult
-from raftmq.protocols.amqp.outbox import Outbox
-from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
-from raftmq.protocols.amqp.transient.directory import Home
+from raftmq.protocols.amqp.leased_delivery import ReceiveResult
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.publish_batcher import Outbox
+from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.transient.cluster_registry import Home
 
 PUT, CALL = "raftmq.amqp/Put", "raftmq.amqp/Call"
 CALL_MS = 5_000

@@ -14,12 +14,12 @@ from contextlib import suppress
 from raftmq.errors import MemoryPressure, NotFound, Unimplemented
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.protocols.amqp.consumer_selection import Demand
-from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import LEASE_MS
-from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope
-from raftmq.protocols.amqp.outbox import BATCH_BYTES
-from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
+from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE, Envelope
+from raftmq.protocols.amqp.publish_batcher import BATCH_BYTES
+from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
 from raftmq.protocols.amqp.queue_registry import Queues
+from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation
 

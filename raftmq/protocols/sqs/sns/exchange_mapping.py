@@ -26,8 +26,8 @@ from raftmq.protocols.sqs.attributes import (
     only_allows,
 )
 from raftmq.protocols.sqs.errors import SqsError, shown
-from raftmq.protocols.sqs.fields import json_object
-from raftmq.protocols.sqs.records import as_uuid
+from raftmq.protocols.sqs.record_mapping import as_uuid
+from raftmq.protocols.sqs.request_parameters import json_object
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
 from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 KEYS_MAX = 5
 COMBINATIONS_MAX = 150

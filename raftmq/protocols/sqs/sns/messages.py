@@ -10,8 +10,8 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Any
 
-from raftmq.protocols.sqs import fields, records
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs import record_mapping, request_parameters
+from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.sns import filters
 from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad
 
@@ -78,13 +78,13 @@ class Message:
 
 def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -> Message:
     """Validate the message of Publish or of a batch entry, and raise SqsError if it is invalid."""
-    given, subject = fields.text(params, "Message"), fields.text(params, "Subject")
+    given, subject = request_parameters.text(params, "Message"), request_parameters.text(params, "Subject")
     if not given:
         raise bad("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
         raise bad(f"Subject: must be a single line of at most {SUBJECT_MAX} characters")
-    attributes = records.attributes_of(params, ATTRIBUTES_MAX)
-    if (size := len(given.encode()) + records.size_of(attributes)) > topic.bytes_max:
+    attributes = record_mapping.attributes_of(params, ATTRIBUTES_MAX)
+    if (size := len(given.encode()) + record_mapping.size_of(attributes)) > topic.bytes_max:
         raise bad("Message too long")
     group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
     if not topic.is_fifo and deduplication_id:
@@ -95,14 +95,14 @@ def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -
         if not topic.deduplicates_by_content:
             raise bad("MessageDeduplicationId: is required unless the FIFO topic has ContentBasedDeduplication enabled")
         deduplication_id = sha256(given.encode()).hexdigest()
-    text = _for_queues(given, fields.text(params, "MessageStructure"))
+    text = _for_queues(given, request_parameters.text(params, "MessageStructure"))
     return Message(
-        message_id, text, subject, records.attributes_as_json(attributes), group, deduplication_id, size, time_ns
+        message_id, text, subject, record_mapping.attributes_as_json(attributes), group, deduplication_id, size, time_ns
     )
 
 
 def _token(params: Json, name: str) -> str:
-    if not _TOKEN.fullmatch(value := fields.text(params, name)):
+    if not _TOKEN.fullmatch(value := request_parameters.text(params, name)):
         raise bad(f"{name}: must have 1 to 128 letters, digits or punctuation marks")
     return value
 
@@ -114,7 +114,7 @@ def _for_queues(given: str, structure: str) -> str:
         return given
     if structure != "json":
         raise bad("MessageStructure: must be 'json' or omitted")
-    by_protocol = fields.json_object(given) or {}
+    by_protocol = request_parameters.json_object(given) or {}
     if not isinstance(by_protocol.get("default"), str):
         raise bad("MessageStructure: the message must be a JSON object with a string under the key 'default'")
-    return fields.required(by_protocol, "sqs" if isinstance(by_protocol.get("sqs"), str) else "default")
+    return request_parameters.required(by_protocol, "sqs" if isinstance(by_protocol.get("sqs"), str) else "default")

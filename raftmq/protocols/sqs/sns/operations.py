@@ -8,7 +8,8 @@ from raftmq import errors
 from raftmq.errors import RaftmqError
 from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
 from raftmq.protocols.sqs.operations import Operation
-from raftmq.protocols.sqs.sns import publishing, subscriptions, topics
+from raftmq.protocols.sqs.sns import publish as publishing
+from raftmq.protocols.sqs.sns import subscriptions, topics
 
 OPERATIONS: Mapping[str, Operation] = {
     "CreateTopic": topics.create_topic,

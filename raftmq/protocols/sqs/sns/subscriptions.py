@@ -12,12 +12,12 @@ from dataclasses import replace
 
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord
 from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopic
-from raftmq.node.broker import rpc
+from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
-from raftmq.protocols.sqs import fields
+from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in
 from raftmq.protocols.sqs.errors import shown
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import Session
 from raftmq.protocols.sqs.sns.exchange_mapping import (
     SubscriptionLabel,
@@ -52,7 +52,7 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
 
     Raise UnknownBinding if it has none.
     """
-    name, wanted_id = names_in(fields.required(params, "SubscriptionArn"), "SubscriptionArn", 2)
+    name, wanted_id = names_in(request_parameters.required(params, "SubscriptionArn"), "SubscriptionArn", 2)
     with suppress(UnknownExchange):
         topic, queues = await topic_named(session, name), session.context.cluster.image.topics
         found = [
@@ -70,11 +70,11 @@ async def subscribe(session: Session, params: Json) -> Json:
 
     An existing subscription needs only the permission to describe the topic.
     """
-    name, given = name_at(params), fields.text_mapping(params, "Attributes")
-    if (protocol := fields.required(params, "Protocol")) != "sqs":
+    name, given = name_at(params), request_parameters.text_mapping(params, "Attributes")
+    if (protocol := request_parameters.required(params, "Protocol")) != "sqs":
         raise bad(f"Protocol: {shown(protocol)} is not supported; use sqs")
     topic = await topic_named(session, name)
-    if not (queue := name_in_arn(fields.text(params, "Endpoint"))):
+    if not (queue := name_in_arn(request_parameters.text(params, "Endpoint"))):
         raise bad("SQS endpoint ARN")
     own = None
     if _counting(topic, queue) is None:
@@ -96,12 +96,12 @@ def _counting(topic: ExchangeRecord, queue: str) -> Binding | None:
 
 async def _bind(session: Session, topic: ExchangeRecord, binding: Binding) -> None:
     request = exchanges_pb2.BindRequest(exchange=topic.name, binding=wire_binding(binding), brief=True)
-    session.authorize(rpc.BIND, request)
+    session.authorize(rpc_methods.BIND, request)
     if (queue := queue_in(session.context.cluster.image, binding.topic)) is None:
         raise UnknownTopic("there is no such queue")
     if queue.is_fifo and not topic_label(topic.label).is_fifo:
         raise bad("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
-    await session.call(rpc.BIND, request, retry=True)
+    await session.call(rpc_methods.BIND, request, retry=True)
 
 
 async def unsubscribe(session: Session, params: Json) -> Json:
@@ -117,7 +117,7 @@ async def _unbind(session: Session, topic: str, bindings: list[Binding]) -> None
     for binding in reversed(bindings):  # the effective binding is removed last
         request = exchanges_pb2.UnbindRequest(exchange=topic, binding=wire_binding(binding), brief=True)
         with suppress(UnknownBinding):
-            await session.call(rpc.UNBIND, request, retry=True)
+            await session.call(rpc_methods.UNBIND, request, retry=True)
 
 
 async def get_subscription_attributes(session: Session, params: Json) -> Json:
@@ -129,7 +129,7 @@ async def get_subscription_attributes(session: Session, params: Json) -> Json:
 
 async def set_subscription_attributes(session: Session, params: Json) -> Json:
     """Set an attribute. After a concurrent update, the change is applied again to the new state."""
-    given = {fields.required(params, "AttributeName"): fields.text(params, "AttributeValue")}
+    given = {request_parameters.required(params, "AttributeName"): request_parameters.text(params, "AttributeValue")}
     refused = None
     while True:
         name, (binding, *others) = await _bindings(session, params)
@@ -142,10 +142,10 @@ async def set_subscription_attributes(session: Session, params: Json) -> Json:
             replaced=wire_binding(binding),
             brief=True,
         )
-        session.authorize(rpc.BIND, request)
+        session.authorize(rpc_methods.BIND, request)
         try:
             await _unbind(session, name, others)  # the new binding comes last, and would not count
-            await session.call(rpc.BIND, request, retry=True)
+            await session.call(rpc_methods.BIND, request, retry=True)
         except UnknownBinding:
             refused = binding
         else:

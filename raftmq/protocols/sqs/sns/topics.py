@@ -6,14 +6,14 @@ import base64
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from raftmq.common.auth.rules import Resource
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.exchanges import SNS, ExchangeRecord
-from raftmq.core.metadata.features import SNS_ATTRIBUTES
+from raftmq.core.metadata.feature_gates import SNS_ATTRIBUTES
 from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownExchange
-from raftmq.node.broker import rpc
-from raftmq.protocols.sqs import fields
+from raftmq.node.broker import rpc_methods
+from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, queue_in
-from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import Session
 from raftmq.protocols.sqs.sns import exchange_mapping
 from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad, is_topic, names_in, topic_arn, topic_label
@@ -29,7 +29,7 @@ async def topic_named(session: Session, name: str, *, fresh: bool = True) -> Exc
     describe it.
     """
     cluster = session.context.cluster
-    session.authorize(rpc.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=name))
+    session.authorize(rpc_methods.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=name))
     if fresh or name not in cluster.image.exchanges or not cluster.was_current():
         await session.catch_up()
     found = cluster.image.exchanges.get(name)
@@ -41,12 +41,12 @@ async def topic_named(session: Session, name: str, *, fresh: bool = True) -> Exc
 
 
 def name_at(params: Json, parameter: str = "TopicArn") -> str:
-    return names_in(fields.required(params, parameter), parameter)[0]
+    return names_in(request_parameters.required(params, parameter), parameter)[0]
 
 
 async def all_topics(session: Session) -> list[ExchangeRecord]:
     """Return the topics that the caller may describe."""
-    session.authorize(rpc.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
+    session.authorize(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of topics from the controller")
@@ -57,7 +57,7 @@ async def all_topics(session: Session) -> list[ExchangeRecord]:
 def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str], Json]) -> Json:
     """Return one page of a list operation. The pagination token is the last name of the previous page."""
     try:
-        after = base64.b64decode(fields.text(params, "NextToken"), validate=True).decode()
+        after = base64.b64decode(request_parameters.text(params, "NextToken"), validate=True).decode()
     except ValueError:
         raise bad("NextToken") from None
     found = sorted(name for name in names if name > after)
@@ -71,10 +71,10 @@ async def create_topic(session: Session, params: Json) -> Json:
     Programs call this at every start, so an existing topic needs only the permission to describe it. It may have
     any name that an exchange can have.
     """
-    name, given = fields.text(params, "Name"), fields.text_mapping(params, "Attributes")
-    if fields.text(params, "DataProtectionPolicy"):
+    name, given = request_parameters.text(params, "Name"), request_parameters.text_mapping(params, "Attributes")
+    if request_parameters.text(params, "DataProtectionPolicy"):
         raise bad("DataProtectionPolicy is not supported")
-    tags = fields.text_mapping(params, "Tags")
+    tags = request_parameters.text_mapping(params, "Tags")
     wanted = TopicLabel(is_fifo=name.endswith(FIFO_SUFFIX)).changed({"FifoTopic": "false"} | given).with_tags(tags)
     await session.catch_up()
     is_seen = session.sees(Resource.EXCHANGE, name)
@@ -84,7 +84,7 @@ async def create_topic(session: Session, params: Json) -> Json:
             name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_stored(session, wanted), brief=True
         )
         with suppress(AlreadyExists):
-            await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
+            await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
         await session.catch_up()
     if (exchange := session.context.cluster.image.exchanges.get(name)) is None:
         raise NotReady("this node has not yet received the topic's metadata from the controller")
@@ -110,7 +110,9 @@ async def delete_topic(session: Session, params: Json) -> Json:
     """Delete a topic. Deleting a missing one succeeds."""
     with suppress(UnknownExchange):
         topic = await topic_named(session, name_at(params))
-        await session.call(rpc.DELETE_EXCHANGE, exchanges_pb2.DeleteExchangeRequest(name=topic.name), retry=True)
+        await session.call(
+            rpc_methods.DELETE_EXCHANGE, exchanges_pb2.DeleteExchangeRequest(name=topic.name), retry=True
+        )
         await session.catch_up()
     return {}
 
@@ -143,7 +145,7 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
     again, so that neither update is lost.
     """
     request = exchanges_pb2.DeclareExchangeRequest(name=name, replaced_label="", brief=True)
-    session.authorize(rpc.DECLARE_EXCHANGE, request)
+    session.authorize(rpc_methods.DECLARE_EXCHANGE, request)
     topic = await topic_named(session, name)
     while True:
         if topic.label and not topic.label.startswith(SNS):
@@ -153,7 +155,7 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
             )
         request.replaced_label, request.label = topic.label, _stored(session, change(topic_label(topic.label)))
         try:
-            await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
+            await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
         except PreconditionFailed as error:
             if error.field != "replaced_label":
                 raise
@@ -165,17 +167,17 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
 
 
 async def set_topic_attributes(session: Session, params: Json) -> Json:
-    given = {fields.required(params, "AttributeName"): fields.text(params, "AttributeValue")}
+    given = {request_parameters.required(params, "AttributeName"): request_parameters.text(params, "AttributeValue")}
     return await _relabel(session, name_at(params), lambda label: label.changed(given))
 
 
 async def tag_resource(session: Session, params: Json) -> Json:
-    tags = fields.text_mapping(params, "Tags")
+    tags = request_parameters.text_mapping(params, "Tags")
     return await _relabel(session, name_at(params, "ResourceArn"), lambda label: label.with_tags(label.tags | tags))
 
 
 async def untag_resource(session: Session, params: Json) -> Json:
-    keys = set(fields.texts(params, "TagKeys"))
+    keys = set(request_parameters.texts(params, "TagKeys"))
 
     def without(label: TopicLabel) -> TopicLabel:
         return label.with_tags({key: value for key, value in label.tags.items() if key not in keys})

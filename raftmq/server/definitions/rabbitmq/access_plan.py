@@ -20,16 +20,16 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftmq.common.auth import rabbitmq_passwords
-from raftmq.common.auth.callers import user_name_problem
-from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.common.auth.principals import user_name_problem
 from raftmq.common.auth.scram import Verifier, make_verifiers
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.users import check_name
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP
-from raftmq.server.definitions.rabbitmq.exports import Definitions, Permission, TopicPermission, User
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions, Permission, TopicPermission, User
+from raftmq.server.definitions.rabbitmq.import_plan import Remarks, default_destination
 from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
-from raftmq.server.definitions.rabbitmq.plan import Remarks, default_destination
 
 READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = map(int, Operation)
 _GRANTS: Mapping[str, Mapping[Resource, int]] = {

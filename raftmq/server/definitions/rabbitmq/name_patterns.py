@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import product
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 
 ALTERNATIVES_MAX = 1_000
 _START, _END, _ANY, _REST, _SOME = "<^>", "<$>", "<.>", "<.*>", "<.+>"

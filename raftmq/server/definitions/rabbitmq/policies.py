@@ -9,7 +9,7 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policies import PolicySet, validated
 from raftmq.core.metadata.policy_definitions import check_key, encode
 from raftmq.errors import InvalidArgument
-from raftmq.server.definitions.rabbitmq.exports import Policy
+from raftmq.server.definitions.rabbitmq.export_schema import Policy
 
 
 def converted(

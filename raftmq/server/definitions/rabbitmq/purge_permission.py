@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftmq.common.auth.rules import EVERYONE, Resource, Rule, Rules, rights, with_rules
+from raftmq.common.auth.acl_rules import EVERYONE, Resource, Rule, Rules, rights, with_rules
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.server.definitions.rabbitmq.access_plan import ALTER, DELETE, DESCRIBE, NO_PURGE, READ, AccessPlan
 

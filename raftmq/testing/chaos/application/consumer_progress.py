@@ -10,7 +10,7 @@ from functools import partial
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.application.schema import ApplicationPlan, QueuePlan
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 POLL_S = 0.25
 TIMEOUT_MS = 2_000

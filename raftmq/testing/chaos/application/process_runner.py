@@ -17,7 +17,7 @@ from pathlib import Path
 from string import Template
 
 from raftmq.testing.chaos.log_tail import LogTail
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 POLL_S = 0.02
 RESTART_DELAY_S = 1.0

@@ -15,7 +15,7 @@ from raftmq.testing.chaos.application.consumer_progress import POLL_S, ProgressW
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
 from raftmq.testing.chaos.topology import Topology
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 
 class ApplicationError(Exception):

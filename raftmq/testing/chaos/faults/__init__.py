@@ -17,8 +17,8 @@ from raftmq.testing.chaos.faults import (
     crash_points,
     disk,
     ld_preload,
-    messages,
     network,
+    peer_messages,
     processes,
     upgrade,
 )
@@ -32,7 +32,7 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "starve": processes.StarveFault,
     "cut": network.CutFault,
     "disturb": network.DisturbFault,
-    "messages": messages.MessagesFault,
+    "messages": peer_messages.MessagesFault,
     "sync-error": ld_preload.SyncErrorFault,
     "slow-sync": ld_preload.SlowSyncFault,
     "read-error": ld_preload.ReadErrorFault,
@@ -53,8 +53,8 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "application": application.StrikeApplicationFault,
 }
 _WITHOUT_PROXIES: dict[str, type[Fault[Any]]] = {
-    "cut": messages.SilenceFault,
-    "disturb": messages.LateFault,
+    "cut": peer_messages.SilenceFault,
+    "disturb": peer_messages.LateFault,
     "outlive": cluster.LayeredOutliveFault,
 }
 _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {

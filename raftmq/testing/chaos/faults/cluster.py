@@ -15,13 +15,13 @@ from collections.abc import Mapping
 from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
-from raftmq.config.locations import environment_without_overrides
+from raftmq.config.default_paths import environment_without_overrides
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
-from raftmq.testing.chaos.faults.messages import SilenceFault
 from raftmq.testing.chaos.faults.network import CutFault
+from raftmq.testing.chaos.faults.peer_messages import SilenceFault
 from raftmq.testing.chaos.faults.processes import KillFault
 
 TWIN_HOST = "127.0.0.2"

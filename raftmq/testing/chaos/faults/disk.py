@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos import disks, shim
+from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import Damage, DiskFull, PowerCut
 from raftmq.testing.chaos.faults.base import Fault, Mounted, NotAsPlanned, Shimmed, until
-from raftmq.testing.chaos.shim.unsynced import Synced
+from raftmq.testing.chaos.shim.power_loss import Synced
 
 COMES_UP_SECONDS = 20.0
 SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
@@ -53,7 +53,7 @@ class DiskFullFault(Mounted[DiskFull]):
 
     @property
     def _ballast(self) -> Path:
-        return self.arena.data_directory(self.plan.target) / disks.BALLAST
+        return self.arena.data_directory(self.plan.target) / disk_mounts.BALLAST
 
 
 def _fill(path: Path) -> bool:
@@ -96,13 +96,13 @@ class PowerCutFault(Mounted[PowerCut]):
         await asyncio.to_thread(_write_markers, directories)
         self.confirm_role()
         for directory in directories:
-            disks.cut_power(directory)
+            disk_mounts.cut_power(directory)
         await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
 
     async def heal(self) -> None:
         lost = {}
         for node in self.targets:
-            await asyncio.to_thread(disks.restore_power, self.arena.data_directory(node))
+            await asyncio.to_thread(disk_mounts.restore_power, self.arena.data_directory(node))
             lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.arena.data_directory(node))
         self.proof.evidence["files_after"] = lost
         self.proof.fired = bool(lost) and all(found == [SYNCED] for found in lost.values())

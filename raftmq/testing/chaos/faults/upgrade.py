@@ -7,7 +7,7 @@ from typing import Any
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from raftmq.client.types import ClusterVersion
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import Upgrade
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned

@@ -12,7 +12,7 @@ from importlib import resources
 from pathlib import Path
 
 from raftmq.testing.chaos.node_faults import SharedCounters
-from raftmq.testing.chaos.shim.unsynced import Synced
+from raftmq.testing.chaos.shim.power_loss import Synced
 
 FAIL_SYNCS, SLOW_SYNC_US, CLOCK_NS, FAIL_READS, SLOW_READ_US, DIE_BEFORE_SYNC, DIE_AFTER_SYNC, DIE_IN_WRITE = range(8)
 CLOCK_RATE_PPM, NO_SPACE, SLOW_LOG_SYNC_US = 8, 9, 10

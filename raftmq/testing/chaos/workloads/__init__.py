@@ -24,8 +24,17 @@ from raftmq.testing.chaos.experiment import (
     WorkQueue,
     Zombie,
 )
-from raftmq.testing.chaos.workloads import amqp, compaction, group, kafka, records, sqs, transactions, work_queue
-from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.chaos.workloads import (
+    amqp,
+    compaction,
+    group,
+    kafka,
+    produce_consume,
+    sqs,
+    transactions,
+    work_queue,
+)
+from raftmq.testing.chaos.workloads.shared_state import Load
 
 
 def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
@@ -33,19 +42,21 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
     match plan:
         case Produce():
             for i in range(plan.producers):
-                producer = records.ProducerLoop(plan, load, f"producer-{number + 1}.{i + 1}")
+                producer = produce_consume.ProducerLoop(plan, load, f"producer-{number + 1}.{i + 1}")
                 load.start(f"produce-{number}-{i}", producer.run())
         case Consume():
             for i in range(plan.consumers):
-                load.start_endless(f"consume-{number}-{i}", records.consume(load, f"consumer-{number + 1}.{i + 1}"))
+                load.start_endless(
+                    f"consume-{number}-{i}", produce_consume.consume(load, f"consumer-{number + 1}.{i + 1}")
+                )
         case AskLatest():
-            load.start(f"latest-{number}", records.ask_latest(plan, load))
+            load.start(f"latest-{number}", produce_consume.ask_latest(plan, load))
         case Churn():
             for i in range(plan.clients):
                 rng = random.Random(f"{seed}/{number}/{i}")
-                load.start(f"churn-{number}-{i}", records.churn(plan, load, rng))
+                load.start(f"churn-{number}-{i}", produce_consume.churn(plan, load, rng))
         case Zombie():
-            load.start(f"zombie-{number}", records.Succession(plan, load, f"zombie-{number + 1}").run())
+            load.start(f"zombie-{number}", produce_consume.Succession(plan, load, f"zombie-{number + 1}").run())
         case ConsumerGroup():
             group.start(plan, load, number, seed)
         case WorkQueue():

@@ -22,7 +22,7 @@ from typing import Any
 
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, group_settings
 from raftmq.testing.chaos.experiment import AmqpClients
-from raftmq.testing.chaos.workloads.base import BACK_OFF_S, TICK_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 ARGUMENTS = {"x-queue-type": "quorum"}

@@ -7,7 +7,7 @@ import random
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import NewestOfEachKey
-from raftmq.testing.chaos.workloads.base import Load, outcome_of
+from raftmq.testing.chaos.workloads.shared_state import Load, outcome_of
 
 REQUEST_TIMEOUT_MS = 3_000
 

@@ -18,7 +18,7 @@ from raftmq.client._consume.membership import CoordinatorCalls, Partition
 from raftmq.client.groups import CommittedOffset
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
 from raftmq.testing.chaos.experiment import ConsumerGroup
-from raftmq.testing.chaos.workloads.base import Load, lag_of
+from raftmq.testing.chaos.workloads.shared_state import Load, lag_of
 from raftmq.v1 import groups_pb2
 
 ASK_EVERY_S = 0.3

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from raftmq.testing.chaos.experiment import KafkaClients
-from raftmq.testing.chaos.workloads.base import TICK_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.group import CommittedOffsets
+from raftmq.testing.chaos.workloads.shared_state import TICK_S, Load, decode, encode
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition

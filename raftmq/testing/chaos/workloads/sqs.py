@@ -21,7 +21,7 @@ from typing import Any
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, first_settings
 from raftmq.testing.chaos.experiment import SqsClients
-from raftmq.testing.chaos.workloads.base import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 BATCH_MAX = 10

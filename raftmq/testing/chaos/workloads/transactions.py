@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from raftmq.client import Client, RecordReceipt, Transaction
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import Transactions
-from raftmq.testing.chaos.workloads.base import Load, encode, outcome_of, reason_of
+from raftmq.testing.chaos.workloads.shared_state import Load, encode, outcome_of, reason_of
 
 TIMEOUT_MS = 10_000
 """The transaction timeout, after which the cluster aborts an open transaction."""

@@ -20,7 +20,7 @@ from raftmq.client.queue_admin import QueueSettings
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.chaos.experiment import WorkQueue
-from raftmq.testing.chaos.workloads.base import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
 
 UNAVAILABLE_TIMEOUT_MS = 20_000
 READ_TIMEOUT_MS = 30_000

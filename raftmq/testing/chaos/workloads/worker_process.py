@@ -1,4 +1,4 @@
-"""The entry point of a worker process, which ``raftmq.testing.chaos.workers`` starts and controls."""
+"""The entry point of a worker process, which ``raftmq.testing.chaos.worker_supervisor`` starts and controls."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 import sys
 
 from raftmq.testing.chaos import workloads
-from raftmq.testing.chaos.workers import STOP, Task
-from raftmq.testing.chaos.workloads.base import Load
-from raftmq.testing.history.launcher import HOST
-from raftmq.testing.history.recording import Recorder
+from raftmq.testing.chaos.worker_supervisor import STOP, Task
+from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 
 async def main() -> None:

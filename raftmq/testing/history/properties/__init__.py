@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties import (
     application,
@@ -17,15 +17,15 @@ from raftmq.testing.history.properties import (
     elections,
     groups,
     liveness,
+    log_integrity,
     node_metadata,
     order,
     queues,
-    records,
     resource_leaks,
     topics,
     transactions,
 )
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 
@@ -38,21 +38,21 @@ class Check:
 
 
 _PROPERTIES: tuple[Callable[..., Findings], ...] = (
-    records.offset_agreement,
-    records.no_duplicate,
-    records.no_lost_write,
-    records.delivered,
-    records.no_phantom,
+    log_integrity.offset_agreement,
+    log_integrity.no_duplicate,
+    log_integrity.no_lost_write,
+    log_integrity.delivered,
+    log_integrity.no_phantom,
     order.real_time_order,
     order.producer_order,
     order.fencing,
     order.poll_order,
-    records.no_dirty_read,
+    log_integrity.no_dirty_read,
     order.latest_offset,
     order.epoch_order,
-    records.batch_atomicity,
+    log_integrity.batch_atomicity,
     order.log_start,
-    records.replicas_equal,
+    log_integrity.replicas_equal,
     node_metadata.metadata_versions,
     topics.topics,
     node_metadata.assignments,
@@ -84,8 +84,8 @@ _PROPERTIES: tuple[Callable[..., Findings], ...] = (
     liveness.liveness,
 )
 _BOUNDED = (
-    records.no_lost_write,
-    records.no_dirty_read,
+    log_integrity.no_lost_write,
+    log_integrity.no_dirty_read,
     order.log_start,
     availability.availability,
     elections.elections,

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from raftmq.testing.history.history import NEVER, History, ProcessEvent, Progress
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds, judge_time
 
 SHORTEST_US = 100_000

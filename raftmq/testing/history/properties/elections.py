@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftmq.testing.history.history import History
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds
 
 GRACE_PERIOD_US = 1_000_000

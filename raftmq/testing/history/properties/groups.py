@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, Ownership
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 
 
 class _Fact(NamedTuple):

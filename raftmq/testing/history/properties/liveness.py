@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.testing.history.history import NEVER, History, Outcome
 from raftmq.testing.history.properties import latency
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 NOISE_MS = 250.0

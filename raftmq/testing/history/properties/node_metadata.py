@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.testing.history.history import History, Metadata, Resources
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 
 
 def metadata_versions(history: History) -> Findings:

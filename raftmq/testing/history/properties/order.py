@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterator
 
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 

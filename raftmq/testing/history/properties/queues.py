@@ -22,7 +22,7 @@ from raftmq.testing.history.history import (
     Settlement,
     Value,
 )
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 
 
 def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftmq.common.frozen import frozen
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history.history import History
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 
 STALLS_COUNT = 4
 """The factor by which a stall of the machine extends a time bound.

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from raftmq.testing.history.history import History, Usage
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.node_metadata import ALLOWED_INCREASE
 
 SAMPLES_MIN = 12

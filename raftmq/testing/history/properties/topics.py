@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftmq.testing.history.history import NEVER, History, Outcome, TopicOperation
-from raftmq.testing.history.properties.findings import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, seconds
 
 KNOWS_AGAIN_US = 5_000_000
 """How long after a fault a node may need to receive the changes that it missed."""

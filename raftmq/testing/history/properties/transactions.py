@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.testing.history.history import History, Outcome, Transaction
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 
 
 def transaction_atomicity(history: History) -> Findings:

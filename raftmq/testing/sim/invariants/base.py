@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, ClassVar, NoReturn
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.messages import Message
 from raftmq.core.raft.types import Role
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.history.history import History
-from raftmq.testing.history.properties.findings import Findings
-from raftmq.testing.sim.oracle import Operation, Oracle, Partition
+from raftmq.testing.history.properties.check_result import Findings
+from raftmq.testing.sim.client_history import Operation, Oracle, Partition
 from raftmq.testing.sim.queue_model import Letter, LetterOf, QueueOutcome
-from raftmq.testing.sim.retention_plan import DepthPlan
+from raftmq.testing.sim.retention_scenario import DepthPlan
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess, SimNode

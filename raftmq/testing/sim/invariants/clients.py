@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import NoReturn
 
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
-from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.testing.history.history import History, Metadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
-from raftmq.testing.history.properties.records import delivered, read_whole
+from raftmq.testing.history.properties.log_integrity import delivered, read_whole
 from raftmq.testing.history.properties.recovery_limits import Bounds
+from raftmq.testing.sim.client_history import Oracle, named
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
-from raftmq.testing.sim.oracle import Oracle, named
 from raftmq.testing.sim.queue_workload import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import combinations, pairwise
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, ReplicaId, Term
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.forced_reconfiguration import era
 from raftmq.core.raft.membership import halves
 from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.common.ids import GroupId, LogIndex
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.testing.sim.invariants.base import Invariant, ReplicaObservation
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_records
-from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.mirrored import fits_entry
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.mirrored_batch import fits_entry
 from raftmq.errors import OverflowDropped
+from raftmq.testing.sim.client_history import Operation, OutOfRange, Partition, Send
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.oracle import Operation, OutOfRange, Partition, Send
-from raftmq.testing.sim.retention_plan import DepthPlan, Histories, History, too_deep
+from raftmq.testing.sim.retention_scenario import DepthPlan, Histories, History, too_deep
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
 

@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from hashlib import blake2b
 
 from raftmq.common.ids import GroupId, LogIndex
-from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import Now
+from raftmq.core.partition.queues.command_handlers import UNWORKED
+from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.invariants import check_numbers
-from raftmq.core.partition.queues.ops import UNWORKED
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import QueueSettings
 from raftmq.testing.history.history import NEVER, Outcome, Value
-from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.queues import (
     judge_results,
     queue_attempts,
@@ -28,11 +28,11 @@ from raftmq.testing.history.properties.queues import (
     queue_no_redelivery,
     queue_tokens,
 )
-from raftmq.testing.sim.ack_and_publish import is_result
+from raftmq.testing.sim.ack_publish_workload import is_result
+from raftmq.testing.sim.client_history import Partition, PublishedResults, named
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.oracle import Partition, PublishedResults, named
 from raftmq.testing.sim.queue_model import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
-from raftmq.testing.sim.retention_plan import stored
+from raftmq.testing.sim.retention_scenario import stored
 
 
 class ExclusiveToken(Invariant):

@@ -10,19 +10,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.metadata.topics import GROUPS_TOPIC
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, TRANSACTION_VERSION
-from raftmq.core.records.entry import LogEntry
-from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.testing.history.history import Outcome
+from raftmq.testing.sim.client_history import Partition, Unit
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.oracle import Partition, Unit
 from raftmq.testing.sim.queue_model import replay
-from raftmq.testing.sim.retention_plan import Histories
+from raftmq.testing.sim.retention_scenario import Histories
 from raftmq.v1 import types_pb2
 
 

@@ -2,16 +2,16 @@
 
 A run of this workload is called a *pair run*, because its seed draws at least one pair of features.
 
-``features``    the list of features, and the pairs that raftmq rejects
-``plan``        draws the features of a seed
-``journal``     what clients asked for, and what they were told
-``context``     the state that the clients of a run share
-``producers``   clients that write, with and without transactions
-``consumers``   queue workers and members of a consumer group
-``operations``  what an operator does: add partitions, recreate the topic, move replicas, take a backup
-``logs``        the committed logs of the topic, including removed records and deleted topics
-``checks``      the properties P1 to P7; P8, progress, is part of ``run``
-``mirror``      mirrors the topic, promotes the copy, and checks the property P9
-``run``         the phases of a run, in the original cluster and in a restored one
-``restore``     builds a simulated cluster from a backup
+``feature_catalog``    the list of features, and the pairs that raftmq rejects
+``feature_selection``  draws the features of a seed
+``client_history``     what clients asked for, and what they were told
+``shared_state``       the state that the clients of a run share
+``producers``          clients that write, with and without transactions
+``consumers``          queue workers and members of a consumer group
+``admin_operations``   what an operator does: add partitions, recreate the topic, move replicas, take a backup
+``committed_logs``     the committed logs of the topic, including removed records and deleted topics
+``invariants``         the properties P1 to P7; P8, progress, is part of ``runner``
+``mirror``             mirrors the topic, promotes the copy, and checks the property P9
+``runner``             the phases of a run, in the original cluster and in a restored one
+``restore``            builds a simulated cluster from a backup
 """

@@ -10,18 +10,18 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from raftmq.client._net.convert import to_duration
+from raftmq.client._net.protobuf_conversion import to_duration
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import grpc_status
 from raftmq.errors import RaftmqError
-from raftmq.testing.sim.pairs.context import Context
-from raftmq.testing.sim.pairs.features import MESSAGE_LEASES, TRANSACTIONS
-from raftmq.testing.sim.pairs.journal import Completion, Delivery, Message, OwnLease, id_in
-from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
+from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, OwnLease, id_in
+from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTIONS
+from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
+from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import queue_pb2

@@ -20,12 +20,12 @@ from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import Bounds, MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
 from raftmq.testing.sim.invariants import Violated
+from raftmq.testing.sim.pairs.committed_logs import Stored, TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import message_of
-from raftmq.testing.sim.pairs.context import Context
-from raftmq.testing.sim.pairs.features import CONSUMER_GROUP
-from raftmq.testing.sim.pairs.logs import Stored, TopicLogs, topic_logs
-from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
-from raftmq.testing.sim.retention_plan import Histories
+from raftmq.testing.sim.pairs.feature_catalog import CONSUMER_GROUP
+from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
+from raftmq.testing.sim.pairs.shared_state import Context
+from raftmq.testing.sim.retention_scenario import Histories
 from raftmq.testing.sim.workload import Task, until_done
 
 PREFIX = "copy-of-"

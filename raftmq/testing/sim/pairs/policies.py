@@ -12,11 +12,11 @@ from functools import partial
 
 from raftmq.common.ids import QueueId
 from raftmq.core.metadata.policy_definitions import decode
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import NotFound
-from raftmq.testing.sim.pairs.context import Context
-from raftmq.testing.sim.pairs.features import DEPTH_RECORDS
-from raftmq.testing.sim.pairs.plan import TOPIC
+from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS
+from raftmq.testing.sim.pairs.feature_selection import TOPIC
+from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workload import Task, until_done
 
 CHANGES = 4

@@ -12,10 +12,10 @@ from raftmq.client.transactions import Transaction
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.pairs.context import Context
-from raftmq.testing.sim.pairs.features import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
-from raftmq.testing.sim.pairs.journal import Position, Request, Write
-from raftmq.testing.sim.pairs.plan import TOPIC
+from raftmq.testing.sim.pairs.client_history import Position, Request, Write
+from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
+from raftmq.testing.sim.pairs.feature_selection import TOPIC
+from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workload import Task
 
 TRANSACTION_TIMEOUT_MS = 1_000

@@ -1,4 +1,4 @@
-"""Simulates a node's write path on an in-memory disk, in the same order as ``replica.driver``.
+"""Simulates a node's write path on an in-memory disk, in the same order as ``replica.io_driver``.
 
     round ──> queue ──> write (all queued, as one batch) ──> sync, after a while ──> persisted, on the loop
 
@@ -16,9 +16,9 @@ from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Tick
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss
-from raftmq.node.interfaces import (
+from raftmq.node.io_interfaces import (
     BatchRow,
     PutEntries,
     PutReplica,
@@ -29,10 +29,10 @@ from raftmq.node.interfaces import (
     TruncateFrom,
     WriteOp,
 )
+from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
 from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.testing.sim.world.loop import Handle
+from raftmq.testing.sim.world.event_loop import Handle
 from raftmq.testing.sim.world.process import between
 
 T = TypeVar("T")

@@ -24,16 +24,16 @@ from typing import TYPE_CHECKING
 from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, RaftmqError, Unavailable
-from raftmq.node.interfaces import Frame
-from raftmq.testing.sim.world.loop import Handle
+from raftmq.node.io_interfaces import Frame
+from raftmq.testing.sim.world.event_loop import Handle
 from raftmq.testing.sim.world.process import Process, between
 
 if TYPE_CHECKING:
     import asyncio
 
     from raftmq.testing.sim.world.cluster import SimCluster
-    from raftmq.testing.sim.world.links import Dialer
     from raftmq.testing.sim.world.node import NodeProcess
+    from raftmq.testing.sim.world.peer_connections import Dialer
 
 
 class Cut(Enum):
@@ -304,7 +304,8 @@ class Network:
             target.post(target.core.on_frame, stream.dialer.source.info, frame)
 
     def probe(self, dialer: Dialer) -> None:
-        """Check whether the peer's process is gone. Only a refused connection proves it; see ``transport.probe``."""
+        """Check whether the peer's process is gone. Only a refused connection proves it; see
+        ``transport.liveness_probe``."""
         self._agenda.after(2 * self.delay(), self._probed, dialer)
 
     def _probed(self, dialer: Dialer) -> None:

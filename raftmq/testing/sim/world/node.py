@@ -12,29 +12,29 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.nodes import was_removed
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.errors import NotReady, Unavailable
 from raftmq.internal.v1 import peer_pb2, transactions_pb2
-from raftmq.node.assembly import NodeCore
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.controller.cluster_bootstrap import empty_answer, join, known_formation
-from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
-from raftmq.node.interfaces import Channel, PeerInfo, StorageError
+from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_history, regain
+from raftmq.node.io_interfaces import Channel, PeerInfo, StorageError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.replica_rows import may_rebuild
 from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.stored_metadata import may_rebuild
 from raftmq.node.storage.memory_store import Disk, MemoryStore
-from raftmq.protocols.assembly import FrontEnds
+from raftmq.node.wiring import NodeCore
+from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import FrontEnd
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
-from raftmq.testing.sim.world.links import Links
 from raftmq.testing.sim.world.network import Stream
+from raftmq.testing.sim.world.peer_connections import Links
 from raftmq.testing.sim.world.process import Process, SimClock
 from raftmq.testing.sim.world.sockets import SimSocket
 

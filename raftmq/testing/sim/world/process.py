@@ -18,7 +18,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from raftmq.common.ids import Tick
-from raftmq.testing.sim.world.loop import SimLoop, own_loops
+from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
 
 T = TypeVar("T")
 

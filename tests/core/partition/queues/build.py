@@ -7,7 +7,6 @@ from typing import Any
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import (
     Configure,
     Enqueue,
@@ -28,8 +27,9 @@ from raftmq.core.partition.queues.commands import (
     SettleKind,
     Status,
 )
-from raftmq.core.partition.queues.group import OPEN_STATES, TRANSITIONS, Now, QueueGroup, RecordState
+from raftmq.core.partition.queues.delivery_state import OPEN_STATES, TRANSITIONS, Now, QueueGroup, RecordState
 from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_end
 from raftmq.core.records.state_machine import StateKind

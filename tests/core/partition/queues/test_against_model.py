@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftmq.common.ids import LeaseId, Offset
-from raftmq.core.partition.queues import commands, machine, ops
+from raftmq.core.partition.queues import command_handlers, commands
+from raftmq.core.partition.queues import state_machine as machine
 from raftmq.core.partition.queues.commands import DONE, SettleKind
 from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueRetention, QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
@@ -60,8 +61,8 @@ NOT_SO_FAR = 60
 @pytest.fixture(autouse=True)
 def _few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "DUE_MAX", Model.due_max)
-    monkeypatch.setattr(ops, "SWEPT_MAX", Model.swept_max)
-    monkeypatch.setattr(ops, "SWEPT_TO_PARK_MAX", Model.swept_to_park_max)
+    monkeypatch.setattr(command_handlers, "SWEPT_MAX", Model.swept_max)
+    monkeypatch.setattr(command_handlers, "SWEPT_TO_PARK_MAX", Model.swept_to_park_max)
 
 
 class QueueAgainstModel(RuleBasedStateMachine):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.core.partition.queues.index import Dispatch
+from raftmq.core.partition.queues.delivery_index import Dispatch
 
 LANES = (3, 5, 9)
 steps = st.one_of(

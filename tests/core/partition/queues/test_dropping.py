@@ -7,7 +7,7 @@ import pytest
 from raftmq.common.ids import Offset
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import DeliveryOptions, Drop, Overflowed, QueueCommand, SettleKind
-from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.settings import RULES, Ordering, QueueSettings
 from raftmq.core.records.state_machine import PoisonEntry, StateKind
 from raftmq.internal.v1 import queues_pb2

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import LeaseId, Offset, QueueId
-from raftmq.core.partition.queues import machine
+from raftmq.core.partition.queues import state_machine
 from raftmq.core.partition.queues.commands import Configure, DeliveryOptions, Drop, Enqueue, Status
-from raftmq.core.partition.queues.group import QueueCounter
-from raftmq.core.partition.queues.index import Schedule
-from raftmq.core.partition.queues.records import WIDTH
+from raftmq.core.partition.queues.delivery_index import Schedule
+from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.core.partition.queues.record_state import WIDTH
 from raftmq.core.partition.queues.settings import RULES, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
 
@@ -18,7 +18,7 @@ STEPWISE = QueueSettings(rules=RULES, lease_ms=50)
 
 @pytest.fixture(autouse=True)
 def _three_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "DUE_MAX", 3)
+    monkeypatch.setattr(state_machine, "DUE_MAX", 3)
 
 
 def scheduled(**times: int) -> Partition:

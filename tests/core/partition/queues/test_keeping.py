@@ -26,10 +26,10 @@ from raftmq.core.partition.queues.commands import (
     Sought,
     Status,
 )
-from raftmq.core.partition.queues.group import Now, QueueCounter
+from raftmq.core.partition.queues.delivery_state import Now, QueueCounter
 from raftmq.core.partition.queues.leases import Lease, Leases
-from raftmq.core.partition.queues.machine import Bounds, Queues
 from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.state_machine import Bounds, Queues
 from raftmq.core.records.state_machine import StateKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 

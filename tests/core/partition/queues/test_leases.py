@@ -22,7 +22,7 @@ from raftmq.core.partition.queues.commands import (
     SettleKind,
     Status,
 )
-from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.leases import SETTLED_MAX, Lease, Leases
 from raftmq.core.partition.queues.settings import QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition

@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.core.partition.queues import index
-from raftmq.core.partition.queues.index import Line, OffsetsByHash
+from raftmq.core.partition.queues import delivery_index
+from raftmq.core.partition.queues.delivery_index import Line, OffsetsByHash
 
 STEPS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 60)), max_size=300)
 
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index, "COMPACT", 4)
+    monkeypatch.setattr(delivery_index, "COMPACT", 4)
 
 
 @given(STEPS)

@@ -17,7 +17,7 @@ from raftmq.core.partition.queues.commands import (
     RejectReason,
     SettleKind,
 )
-from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
 

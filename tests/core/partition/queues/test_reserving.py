@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.commands import version_of
-from raftmq.core.partition.producers import OpenTransaction
+from raftmq.core.partition.producer_state import OpenTransaction
 from raftmq.core.partition.queues.commands import (
     Enqueue,
     Granted,
@@ -20,7 +20,7 @@ from raftmq.core.partition.queues.commands import (
     SettleKind,
     Status,
 )
-from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, RecordState
+from raftmq.core.partition.queues.delivery_state import GroupCounts, QueueCounter, RecordState
 from raftmq.core.partition.queues.settings import RULES, Ordering, QueueRetention, QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import LeaseId
-from raftmq.core.partition.queues.codec import add_settles, command_to_proto
+from raftmq.core.partition.queues.command_codec import add_settles, command_to_proto
 from raftmq.core.partition.queues.commands import QueueCommand, Resume, Settle, Settled, SettleKind, Status
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.batch import VERDICTS_VERSION, merge_header
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2
 from raftmq.v1 import types_pb2

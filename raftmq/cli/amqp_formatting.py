@@ -1,0 +1,95 @@
+"""Formats the queues that AMQP clients declared, and the messages that they published."""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+from raftmq.client import Client
+from raftmq.common.auth.acl_rules import VHOST_SEPARATOR
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.protocols.amqp import field_tables
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.record_mapping import published_envelope
+
+_NUMBERS = ("delivery_mode", "priority", "timestamp")
+
+
+def topic_of(name: str, group: str) -> str:
+    """Return the name of the topic that stores a queue.
+
+    An AMQP queue can also be given by its declared name: NAME in the virtual host "/", and VHOST~NAME in any other. A
+    name in "/" that contains a tilde is written as /~NAME.
+    """
+    if group != GROUP:
+        return name
+    vhost, separator, queue = name.partition(VHOST_SEPARATOR)
+    return VirtualHost(vhost).broker_name(queue) if separator else own_name(name)
+
+
+async def declared_as(client: Client, topic: str, group: str) -> Declaration | None:
+    """Return the AMQP declaration of a queue, or None if it is not an AMQP queue. Raises RaftmqError."""
+    return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
+
+
+def in_words(declared: Declaration) -> str:
+    arguments = ", ".join(f"{name}={value!r}" for name, value in declared.arguments.items())
+    return f"{declared.name!r}{f' with {arguments}' if arguments else ''}"
+
+
+def declaration_field(declared: Declaration | None) -> dict[str, object]:
+    """Return the name and arguments of an AMQP queue as the field "amqp" of JSON output, or {} for any other queue."""
+    return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
+
+
+def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
+    """Return a record's AMQP exchange, routing key and properties, or None if it was sent over another protocol."""
+    return published_envelope(headers)
+
+
+def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
+    """Return a record's AMQP exchange, routing key, properties and headers as the field "amqp" of JSON output."""
+    if (envelope := envelope_in(headers)) is None:
+        return {}
+    properties: dict[str, object] = {
+        name: int.from_bytes(value, "big") if name in _NUMBERS else value.decode(errors="replace")
+        for name, value in envelope.properties.items()
+        if name != "headers"
+    }
+    route = {"exchange": envelope.exchange, "routing_key": envelope.key}
+    return {"amqp": {**route, "properties": properties, "headers": _plain(envelope.headers)}}
+
+
+def compared_value(value: bytes) -> str:
+    """Format the header value that a binding matches, decoding typed AMQP values for display.
+
+    The AMQP listener prefixes non-text values with a zero byte, and stores an empty string as a single zero byte.
+    """
+    if value == b"\0":
+        return '""'
+    if value.startswith(b"\0"):
+        with suppress(AmqpError, ValueError):
+            [typed] = field_tables.table_of(value).values()  # the leading zero byte is parsed as an empty field name
+            return f"{_plain(typed)} ({type(typed).__name__})"
+    return value.decode(errors="replace")
+
+
+def _plain(value: Any) -> object:
+    match value:
+        case dict():
+            return {printable(name): _plain(item) for name, item in value.items()}
+        case list():
+            return [_plain(item) for item in value]
+        case bytes():
+            return {"base64": base64.b64encode(value).decode()}
+        case Decimal():
+            return str(value)
+        case float() if not math.isfinite(value):
+            return str(value)
+    return value

@@ -1,0 +1,434 @@
+"""Implements the ``raftmq cluster`` commands that change nodes and replicas, recover a cluster, or upgrade it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Literal
+
+import typer
+
+from raftmq.cli import output, plan_formatting
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.cli.time_options import span
+from raftmq.client import Client
+from raftmq.client.cluster import Cluster, GroupRecovery, RecoveryPlan
+from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
+from raftmq.config import Address
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented
+
+CANCEL_WAIT_MS = 15_000
+WAIT_MS = 24 * 3600 * 1000
+"""The longest time that a command waits for its operation. Ctrl-C stops the wait, but not the operation."""
+
+NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.", show_default=False)]
+Begin = Callable[[Cluster], Awaitable[OperationDescription]]
+
+
+@dataclass(frozen=True)
+class Mode:
+    """These options choose whether an operation is only validated, started, or awaited."""
+
+    check: Annotated[
+        bool, typer.Option("--dry-run", help="Only check whether the operation is possible, and show what would move.")
+    ] = False
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the operation has started.")] = False
+
+
+@client_command
+async def add_node(
+    target: Target,
+    node: NodeArgument,
+    peer: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address at which other nodes reach the new node (its peer_port). Not needed for a drained node.",
+        ),
+    ] = "",
+    *,
+    mode: Mode,
+    as_json: JsonOption = False,
+) -> None:
+    """Add a running node ('raftmq serve') to the cluster, or return a drained node to service."""
+    try:
+        address = Address.parse(peer) if peer else Address("", 0)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--peer") from None
+
+    async def begin(cluster: Cluster) -> OperationDescription:
+        try:
+            return await cluster.add_node(node, address.host, address.port, validate_only=mode.check)
+        except InvalidArgument as error:
+            if peer or error.field != "peer_host":
+                raise
+            missing = (
+                f"node {node} is not a drained node, so --peer must give the address at which other nodes reach it"
+            )
+            raise CommandError(missing, code=ExitCode.USAGE) from error
+
+    await _operate(target, mode, as_json, begin)
+
+
+@client_command
+async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Move all replicas and the controller vote off a node. This also works if the node is down.
+
+    A node's id covers all processes of its host. The id of an additional process drains only that process.
+    """
+    await _operate(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
+
+
+@client_command
+async def remove_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Permanently remove a drained node and all its processes. The node cannot rejoin with its old data directory."""
+    await _operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
+
+
+@client_command
+async def move_replica(
+    target: Target,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)],
+    partition: Annotated[
+        int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
+    ],
+    source: Annotated[
+        int,
+        typer.Option("--from", min=1, metavar="NODE", help="The node that has the replica now.", show_default=False),
+    ],
+    to: Annotated[
+        int, typer.Option("--to", min=1, metavar="NODE", help="The node to move the replica to.", show_default=False)
+    ],
+    mode: Mode,
+    as_json: JsonOption = False,
+) -> None:
+    """Move one replica of a partition to another node."""
+
+    def begin(cluster: Cluster) -> Awaitable[OperationDescription]:
+        return cluster.move_replica(topic, partition, source, to, validate_only=mode.check)
+
+    await _operate(target, mode, as_json, begin)
+
+
+@client_command
+async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Rebuild the replicas of a node's processes after it lost its disk and was restarted with an empty one."""
+    await _operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
+
+
+@client_command
+async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> None:
+    """Balance replicas and leaders across nodes by free disk space and load, keeping replicas in different racks.
+
+    The planned moves are shown first. Run this to give a new or returning node its share.
+    """
+    async with target.client() as client:
+        try:
+            planned = await client.cluster.balance(validate_only=True)
+        except Unimplemented:
+            earlier = "a node runs an older release that does not support balancing: upgrade all nodes first"
+            raise CommandError(earlier, code=ExitCode.REFUSED) from None
+    if mode.check or planned.is_over:
+        _show(planned, as_json)
+        return
+    if planned.plan is not None and not as_json:
+        output.say(plan_formatting.summary(planned.plan))
+        _show_plan(planned)
+    await _operate(target, mode, as_json, lambda cluster: cluster.balance())
+
+
+@client_command
+async def operations(
+    target: Target,
+    action: Annotated[
+        Literal["cancel"] | None,
+        typer.Argument(
+            metavar="[cancel]",
+            help="Give the word 'cancel' and an ID to stop a running cluster operation, such as a node drain or a "
+            "replica move. Omit both to list the operations.",
+            show_default=False,
+        ),
+    ] = None,
+    operation_id: Annotated[
+        int,
+        typer.Argument(
+            metavar="[ID]",
+            min=0,
+            help="The id of the cluster operation to cancel, as shown in the list.",
+            show_default=False,
+        ),
+    ] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """List cluster operations with their progress and results, or cancel a running one."""
+    if action is not None and not operation_id:
+        raise typer.BadParameter("specify the operation to cancel", param_hint="ID")
+    async with target.client() as client:
+        if action is not None:
+            _show(await _cancel(client, operation_id), as_json)
+            return
+        known = await client.cluster.operations()
+    columns = ("#id", "what", "state", "#moves left", "waiting for, or reason")
+    output.show_list(known, columns, _row, as_json=as_json, nothing="no operations yet")
+
+
+async def _cancel(client: Client, operation_id: int) -> OperationDescription:
+    """Cancel an operation, and wait briefly for it to stop, because only then is its number of moves final."""
+    cancelled = await client.cluster.cancel_operation(operation_id)
+    try:
+        return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
+    except DeadlineExceeded:
+        output.notice("moves in progress are still being rolled back or completed: 'raftmq cluster operations'")
+        return cancelled
+
+
+async def _operate(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
+    """Start a cluster operation and, depending on `mode`, wait for it. Exits with code 1 if it is cancelled."""
+    async with target.client() as client:
+        operation = await begin(client.cluster)
+        if not (mode.no_wait or mode.check or operation.is_over):
+            cancel = f"'raftmq cluster operations cancel {operation.operation_id}'"
+            output.notice(f"{_line(operation)}; press Ctrl-C to stop waiting, or run {cancel} to cancel the operation")
+            operation = await client.cluster.wait(operation.operation_id, timeout_ms=WAIT_MS, told=_Progress().update)
+    _show(operation, as_json)
+    if operation.state == "cancelled":
+        raise CommandError(f"operation {operation.operation_id} was cancelled", code=ExitCode.FAILED)
+
+
+def _show(operation: OperationDescription, as_json: bool) -> None:
+    if as_json:
+        output.show_json(asdict(operation))
+    elif operation.is_over and not operation.operation_id:
+        output.say(f"nothing to move: {operation.reason}")
+    elif not operation.operation_id:
+        moves = "" if operation.plan is None else f"; {plan_formatting.summary(operation.plan)}"
+        output.say(f"{_what(operation)}: the operation is possible{moves}")
+        _show_plan(operation)
+    else:
+        why = f"; {operation.reason}" if operation.is_over and operation.reason else ""
+        output.say(f"{_line(operation)}{why}")
+
+
+def _show_plan(operation: OperationDescription) -> None:
+    if operation.plan is not None and (operation.plan.moves or operation.kind == "balance"):
+        output.show(plan_formatting.tables(operation.plan))
+    if more := plan_formatting.afterwards(operation):
+        output.say(more)
+
+
+class _Progress:
+    """Prints what an operation waits for, each time that the reason or the number of moves left changes."""
+
+    def __init__(self) -> None:
+        self._printed: tuple[int, str] | None = None
+
+    def update(self, operation: OperationDescription) -> None:
+        state = operation.moves_left, operation.reason
+        if state != self._printed and operation.reason and not operation.is_over:
+            done = operation.moves - operation.moves_left
+            moved = f"{done} of {operation.moves} replicas moved; " if operation.moves else ""
+            output.notice(f"{moved}{operation.reason}")
+        self._printed = state
+
+
+def _what(operation: OperationDescription) -> str:
+    if operation.kind == "move_replica":
+        where = f"{operation.topic}/{operation.partition}" if operation.topic else "a deleted topic"
+        return f"move_replica {where} from {operation.node_id} to {operation.to_node_id}"
+    return "balance" if operation.kind == "balance" else f"{operation.kind} {operation.node_id}"
+
+
+def _line(operation: OperationDescription) -> str:
+    return f"operation {operation.operation_id}: {_what(operation)}: {operation.state}"
+
+
+def _row(operation: OperationDescription) -> tuple[object, ...]:
+    # A cancelled operation has no moves left; its reason says how many were done.
+    is_counted = operation.moves and operation.state != "cancelled"
+    left = f"{operation.moves_left} of {operation.moves}" if is_counted else "-"
+    return operation.operation_id, _what(operation), operation.state, left, operation.reason or "-"
+
+
+@client_command
+def upgrade(target: Target, yes: YesOption = False) -> Work:
+    """Finalize an upgrade by raising the cluster version.
+
+    The command shows what the version is waiting for and what the next one adds, then asks for confirmation. Until the
+    version is raised, every node can be rolled back to its previous release. Afterwards, none can.
+    """
+    seen: list[ClusterVersion] = []
+
+    async def look() -> None:
+        async with target.look_up() as client:
+            seen.append(_known(await client.cluster.describe()))
+
+    async def finish(version: int) -> None:
+        async with target.client() as client:
+            await client.cluster.raise_version(version)
+        output.say(f"the cluster uses version {version}")
+
+    run(look)
+    (standing,) = seen
+    hold = standing.hold
+    if hold is None:
+        output.say(_nothing_held(standing))
+        raise typer.Exit(ExitCode.FAILED if standing.behind or standing.unheard else ExitCode.OK)
+    output.say("\n".join(brings(standing.version, hold.version)))
+    if hold.away:
+        output.notice(f"{nodes(hold.away)} is down: if it was rolled back to the previous release, it cannot rejoin")
+    if not yes:
+        confirm("This cannot be undone. Raise the cluster version?")
+    return finish(hold.version)
+
+
+def held_back(hold: VersionHold) -> str:
+    """Explain why a rolling upgrade is not finalized yet although all nodes are upgraded, and when it will be."""
+    causes = []
+    if hold.held_by:
+        causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
+    if hold.away:
+        causes.append(f"{nodes(hold.away)} being down")
+    if hold.rises_in_ms is not None:
+        causes.append(f"timeouts.downgrade_window_ms for {_about(hold.rises_in_ms)} more")
+    return (
+        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is enabled, nodes can be rolled "
+        "back to their previous release; 'raftmq cluster upgrade' enables it now"
+    )
+
+
+def brings(present: int, version: int) -> list[str]:
+    """List the features that each cluster version after `present` adds, up to `version`."""
+    # Import lazily, because this loads the whole metadata package, which no other command needs.
+    from raftmq.core.metadata.feature_gates import BROUGHT
+
+    gains = [
+        f"  {number}: {BROUGHT.get(number, 'unknown to this release of raftmq: see the changelog')}"
+        for number in range(present + 1, version + 1)
+    ]
+    return [f"the cluster uses version {present}, and all nodes support {version}, which adds:", *gains]
+
+
+def nodes(numbers: Sequence[int]) -> str:
+    return f"node {', '.join(map(str, numbers))}"
+
+
+def _about(milliseconds: int) -> str:
+    """Format a duration, rounded up to hours, minutes or seconds."""
+    unit = next((unit for unit in (3_600_000, 60_000) if milliseconds > unit), 1_000)
+    return span(-(-milliseconds // unit) * unit)
+
+
+def _known(cluster: ClusterDescription) -> ClusterVersion:
+    if cluster.version is None:
+        raise CommandError(
+            "the responding node is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
+        )
+    return cluster.version
+
+
+def _nothing_held(standing: ClusterVersion) -> str:
+    if standing.behind:
+        waits = f"version {standing.newest} requires {nodes(standing.behind)} to be upgraded or removed first"
+    elif standing.unheard:
+        waits = f"{nodes(standing.unheard)} has not registered yet: try again"
+    else:
+        waits = "that is the newest version that its nodes support"
+    return f"the cluster uses version {standing.version}: {waits}"
+
+
+COLUMNS = (
+    "what",
+    "recovers from",
+    "other replicas on",
+    "lost on",
+    "certainly there",
+    "becomes committed",
+    "newest entry",
+)
+
+_MISSING = (
+    "Data that only the lost disks had acknowledged may be missing. Nothing is missing where a surviving replica was "
+    "in sync. For other partitions, compare the newest entry with the time of the failure."
+)
+_INSTEAD = (
+    "If one of these disks can still be read, start its node with it instead: then nothing is missing. If these nodes "
+    "are only unreachable from here, repair the network instead: the next command would cause a split brain. A backup "
+    "can be restored to a new cluster."
+)
+_NEVER_AGAIN = (
+    "The recovered nodes reject them, but if they reach only each other, they will continue as the old cluster."
+)
+
+
+@client_command
+async def recover(
+    target: Target,
+    confirm: Annotated[
+        str,
+        typer.Option(
+            metavar="PLAN",
+            help="Run the recovery plan with this id. Data that existed only on the lost disks is permanently lost.",
+        ),
+    ] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Recover from the surviving replicas after a majority of disks is permanently lost.
+
+    Without --confirm, nothing is changed. The command shows what survives, what may be missing, and how to proceed.
+    """
+    async with target.client() as client:
+        plan = await client.cluster.recover(confirm)
+    if as_json:
+        output.show_json(asdict(plan))
+    elif not plan.plan_id:
+        output.say("every group has a majority: there is nothing to recover")
+    else:
+        for line in _done(plan) if plan.done else _planned(plan):
+            output.console.print(line, markup=False, soft_wrap=True)
+
+
+def _planned(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"A majority of the replicas is lost for {_groups(plan)}. Nothing has been changed yet."
+    yield ""
+    yield output.table("", COLUMNS, (_group_row(group) for group in plan.groups))
+    yield ""
+    lost = output.nodes(disk.node_id for disk in plan.given_up)
+    if plan.given_up:
+        yield f"Recovering from the surviving replicas permanently abandons the disks of {lost}:"
+        for disk in plan.given_up:
+            yield f"  node {disk.node_id} {'is running with a new disk' if disk.replaced else 'does not answer'}"
+        yield _MISSING
+        yield _INSTEAD
+        yield f"Make sure that {lost} never start again with these disks. {_NEVER_AGAIN}"
+        yield ""
+    yield f"To proceed, run 'raftmq cluster recover --confirm {plan.plan_id}'"
+
+
+def _done(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"recovered from the surviving replicas: {_groups(plan)}"
+    yield "records can be read; writes resume for each partition once it has its minimum number of in-sync replicas"
+    for disk in plan.given_up:
+        first = "" if disk.replaced else "start it with an empty data directory, then "
+        yield f"node {disk.node_id}: {first}'raftmq cluster repair-node {disk.node_id}' brings its replicas back"
+
+
+def _groups(plan: RecoveryPlan) -> str:
+    partitions = sum(bool(group.topic) for group in plan.groups)
+    parts = ["the metadata"] if partitions < len(plan.groups) else []
+    return " and ".join([*parts, *([output.plural(partitions, "partition")] if partitions else [])])
+
+
+def _group_row(group: GroupRecovery) -> tuple[str, ...]:
+    newest = group.newest_entry_ms
+    uncommitted = group.log_end_offset - group.high_watermark
+    return (
+        f"{group.topic}/{group.partition}" if group.topic else "metadata",
+        f"node {group.leader}" if group.leader else "nothing: it restarts empty",
+        ", ".join(map(str, group.left)) or "-",
+        ", ".join(map(str, group.lost)) or "-",
+        f"records before offset {group.high_watermark}" if group.topic and group.high_watermark else "-",
+        output.plural(uncommitted, "record") if uncommitted else "-",
+        "-" if newest is None else datetime.fromtimestamp(newest / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
+    )

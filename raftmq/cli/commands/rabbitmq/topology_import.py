@@ -1,0 +1,276 @@
+"""Creates the queues, exchanges and other objects from a RabbitMQ export that the cluster does not have yet.
+
+Nothing is removed, so a complete or partial import can be repeated. Existing objects are kept, and compared in the same
+way as the AMQP listener compares declarations. One that differs is not the object that the file describes, so it gets
+no bindings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, cast
+
+from raftmq.cli.commands.rabbitmq.policy_import import import_policies
+from raftmq.client import Client
+from raftmq.client.admin import NewTopic
+from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.health.types import TopicDescription
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.exchanges import Binding, BindingHeader
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
+from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE
+from raftmq.errors import (
+    AlreadyExists,
+    ClusterTooOld,
+    InvalidArgument,
+    Outcome,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftmqError,
+    Unimplemented,
+)
+from raftmq.protocols.amqp.declarations import (
+    GROUP,
+    Declaration,
+    expect_same,
+    from_label,
+    group_settings,
+)
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.server.definitions.rabbitmq.import_plan import LOOSE, Exchange, Plan, Queue, Remarks
+from raftmq.settings import QueueSettings
+
+AT_ONCE = 64
+"""The number of concurrent changes. The controller writes them in one batch."""
+TOPICS_MS = 120_000
+KINDS = ("vhosts", "policies", "queues", "exchanges", "bindings", "users", "acls")
+Change = Callable[[], Awaitable[object]]
+
+
+@dataclass
+class ImportResult:
+    """Counts the objects that a RabbitMQ import created, altered or found, by kind of object (see `KINDS`)."""
+
+    made: Counter[str] = field(default_factory=Counter)
+    altered: Counter[str] = field(default_factory=Counter)
+    """Counts the objects that already existed and were given the settings of policies that could not be stored."""
+    present: Counter[str] = field(default_factory=Counter)
+    conflicts: Remarks = field(default_factory=Remarks)
+    missing_vhosts: int = 0
+    """Counts the virtual hosts that have queues or exchanges in the file, but could not be created."""
+
+
+@frozen
+class _Existing:
+    """The topics, queue groups and exchanges that the cluster had before the import, keyed by their raftmq names."""
+
+    topics: dict[str, TopicDescription]
+    groups: dict[str, QueueSettings]
+    exchanges: dict[str, ExchangeDescription]
+    other_queues: list[str]
+    """The topics that have a queue group of SQS or gRPC clients."""
+
+
+async def carry_out(
+    client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
+) -> ImportResult:
+    """Create the RabbitMQ objects in `plans`, and note each skipped object in its plan. Raises RaftmqError."""
+    groups = await client.queues.list_groups()
+    existing = _Existing(
+        {topic.name: topic for topic in await client.admin.list_topics()},
+        {group.topic: group.settings for group in groups if group.group == GROUP},
+        {exchange.name: exchange for exchange in await client.exchanges.list()},
+        [group.topic for group in groups if group.group != GROUP],
+    )
+    outcome = ImportResult()
+    for plan in plans:
+        await _Import(client, plan, existing, outcome, dry_run).run(is_new_vhost=plan.vhost in new_vhosts)
+    return outcome
+
+
+class _Import:
+    def __init__(self, client: Client, plan: Plan, existing: _Existing, outcome: ImportResult, dry_run: bool) -> None:
+        self._client = client
+        self._plan = plan
+        self._dry_run = dry_run
+        self._existing = existing
+        self._outcome = outcome
+        self._different: set[tuple[str, str]] = set()
+        """The kind and name of each existing object that differs from its definition."""
+
+    async def run(self, *, is_new_vhost: bool) -> None:
+        if is_new_vhost and not await self._create_vhost():
+            return
+        (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
+        made, existing = self._outcome.made, self._outcome.present
+        await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
+        known = self._existing.exchanges
+        present = {key: known[key] for key in self._plan.exchanges if key in known}
+        # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
+        await self._queues(can_validate=not is_new_vhost)
+        await self._exchanges(present)
+        await self._bindings(present)
+
+    async def _create_vhost(self) -> bool:
+        """Create the virtual host. If that is not possible, report why and return False, so that others continue."""
+        plan = self._plan
+        try:
+            await self._do([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
+        except (AlreadyExists, InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
+            plan.left_out.add("virtual hosts", error.message, "everything")
+            self._outcome.missing_vhosts += bool(plan.queues or plan.exchanges)
+            return False
+        return True
+
+    async def _do(self, changes: list[Change]) -> None:
+        for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):
+            some = (change() for change in changes[first : first + AT_ONCE])
+            for result in await asyncio.gather(*some, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+
+    def _agrees(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
+        try:
+            expect_same(present, wanted, self._plan.vhost)
+        except AmqpError as error:
+            self._outcome.conflicts.add(kind, str(error).partition(" - ")[2], wanted.name)
+            self._different.add((kind, key))
+            return False
+        return True
+
+    async def _queues(self, *, can_validate: bool) -> None:
+        topics, groups, outcome = self._existing.topics, self._existing.groups, self._outcome
+        new: dict[str, Queue] = {}
+        changes: list[Change] = []
+        for key, queue in self._plan.queues.items():
+            if (topic := topics.get(key)) is None:
+                new[key] = queue
+            elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared):
+                lacking = self._policies(topic, groups.get(key), queue)
+                (outcome.altered if lacking else outcome.present)["queues"] += 1
+                changes += lacking
+        outcome.made["queues"] += len(new)
+        if self._dry_run and not can_validate:
+            return
+        try:
+            await self._create([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
+        except ClusterTooOld:
+            await self._create([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
+        await self._do(changes)
+
+    async def _create(self, topics: list[NewTopic]) -> None:
+        """Create the topics in bulk. If the request times out while a new topic waits for its leader, continue with the
+        topics after that one.
+        """
+        while topics:
+            try:
+                await self._client.admin.create_topics(
+                    topics, exist_ok=True, validate_only=self._dry_run, timeout_ms=TOPICS_MS
+                )
+                return
+            except RaftmqError as error:
+                if error.outcome is not Outcome.APPLIED or "topic" not in error.metadata:
+                    raise
+                topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
+
+    def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
+        """Return the API calls that write the effects of the imported policies into the settings of a queue that
+        already exists.
+        """
+        if queue.governed == queue.declared:
+            return []
+        if settings is None or not topic.amqp_settings:  # a policy could remove other clients' messages
+            self._plan.left_out.add(
+                "policies",
+                "a topic with this name exists, but it was not declared as an AMQP queue",
+                f"for {topic.name}",
+            )
+            return []
+        changes: list[Change] = []
+        wanted: dict[str, Any] = queue.by_policy
+        if replace(settings, **wanted) != settings:
+            changes.append(partial(self._client.queues.alter_group, topic.name, GROUP, **wanted))
+        if queue.unused_ms not in (topic.unused_ms, queue.declared.arguments.get("x-expires", 0)):
+            changes.append(partial(self._client.admin.alter_topic, topic.name, unused_ms=queue.unused_ms))
+        return changes
+
+    async def _exchanges(self, present: dict[str, ExchangeDescription]) -> None:
+        changes: dict[str, Change] = {}
+        for key, exchange in self._plan.exchanges.items():
+            if key in present:
+                self._compare(present[key], exchange)
+                continue
+            if exchange.alternate in changes:
+                await self._do([*changes.values()])
+                changes.clear()
+            kind = cast(ExchangeKindName, exchange.declared.kind.name.lower())
+            changes[key] = partial(
+                self._client.exchanges.declare, key, kind, alternate=exchange.alternate, label=exchange.declared.label
+            )
+            self._outcome.made["exchanges"] += 1
+        await self._do([*changes.values()])
+
+    def _compare(self, present: ExchangeDescription, wanted: Exchange) -> None:
+        known = from_label(present.label) or replace(wanted.declared, type=present.kind)
+        if self._agrees("exchanges", present.name, known, wanted.declared):
+            self._outcome.present["exchanges"] += 1
+            is_named = bool(present.label) and ALTERNATE_EXCHANGE in known.arguments
+            if wanted.alternate not in ("", present.alternate) and not is_named:
+                why = "an existing exchange keeps its alternate exchange: delete the exchange, and import again"
+                self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")
+
+    async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:
+        known = {
+            (
+                name,
+                Binding(
+                    one.topic,
+                    one.exchange,
+                    one.routing_key,
+                    tuple(BindingHeader(*header) for header in one.headers),
+                    one.match == "any",
+                    one.label,
+                ),
+            )
+            for name, exchange in present.items()
+            for one in exchange.bindings
+        }
+        changes: list[Change] = []
+        for (source, binding), bound in self._plan.bindings.items():
+            if self._different & {("exchanges", source), ("exchanges", binding.exchange), ("queues", binding.topic)}:
+                self._plan.left_out.add("bindings", LOOSE, str(bound))
+            elif (source, binding) in known:
+                self._outcome.present["bindings"] += 1
+            else:
+                changes.append(partial(self._bind, source, binding))
+        self._outcome.made["bindings"] += len(changes)
+        await self._do(changes)
+
+    async def _bind(self, source: str, binding: Binding) -> None:
+        await self._client.exchanges.bind(
+            source,
+            topic=binding.topic,
+            to_exchange=binding.exchange,
+            routing_key=binding.routing_key,
+            headers=binding.headers,
+            match="any" if binding.any else "all",
+            label=binding.label,
+            brief=True,
+        )
+
+
+def _new_topic(key: str, queue: Queue, cluster_version: int) -> NewTopic:
+    settings: dict[str, Any] = {
+        "max_batch_bytes": batch_bytes_max(cluster_version),
+        "amqp_settings": queue.declared.label,
+    }
+    if queue.unused_ms:
+        settings["unused_ms"] = queue.unused_ms
+    return NewTopic(
+        key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed, queue.vhost)}
+    )

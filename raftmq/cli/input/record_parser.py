@@ -1,0 +1,132 @@
+"""Converts input lines into records: plain text, JSON objects, or CSV rows with a header."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import field
+from typing import Literal, NamedTuple
+
+from raftmq.cli.input.csv_quoting import Quoting
+from raftmq.cli.input.csv_reader import CsvTable
+from raftmq.cli.input.line_splitter import UTF8_MARK, Note, ReadOptions, RowError, bytes_of, shown, text_of
+from raftmq.common.frozen_dataclass import frozen
+
+Row = tuple[bytes | None, bytes | None]
+"""A record's key and value. A row without a value is a tombstone."""
+InputFormat = Literal["text", "json", "csv"]
+
+
+class Parser(NamedTuple):
+    """The two functions that convert the lines of one input file into records. Both can raise RowError."""
+
+    take: Callable[[bytes], list[Row]]
+    """Reads the next line, and returns the records that it completes."""
+    end: Callable[[], list[Row]] = list
+    """Returns the last records, at the end of the file."""
+
+
+@frozen
+class Input:
+    """The format of the input files, as the user specified it."""
+
+    form: InputFormat = "text"
+    key: str | None = None
+    """The field or column that is the key."""
+    separator: bytes = b""
+    """The separator between key and value in a line of text. If it is empty, lines have no keys."""
+    delimiter: str | None = None
+    """The CSV delimiter, or None to detect it from the first rows."""
+    reading: ReadOptions = field(default_factory=ReadOptions)
+    deletes: bool = False
+    """Whether each line of text is a key for which a tombstone is sent."""
+    quoting: Quoting = "auto"
+
+    def parser(self, note: Note = lambda _: None) -> Parser:
+        """Create a parser for one file. It calls `note` with notices for the user."""
+        exact = self.reading.exact
+        match self.form:
+            case "text" if self.deletes:
+                return Parser(lambda line: [(line, None)] if line else [])
+            case "text":
+                return Parser(lambda line: [split(line, self.separator)])
+            case "json":
+                return Parser(lambda line: _json_rows(line, self.key, exact=exact))
+            case "csv":
+                table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
+                return Parser(lambda line: _csv_rows(table, table.take(line)), lambda: _csv_rows(table, table.end()))
+
+
+def separator_of(text: str) -> bytes:
+    r"""Parse ``--key-separator``: ``\t`` is a tab, as in other tools."""
+    return bytes_of(text.replace("\\t", "\t"))
+
+
+def split(line: bytes, separator: bytes) -> Row:
+    """Split a line into key and value; a line without the separator has no key."""
+    if separator:
+        key, found, value = line.partition(separator)
+        if found:
+            return key, value
+    return None, line
+
+
+def json_fields(line: bytes) -> dict[str, object]:
+    """Parse the JSON object of a line. Raises RowError."""
+    try:
+        fields = json.loads(line)
+    except UnicodeDecodeError:
+        text_of(line)  # raises a descriptive error
+        raise
+    except ValueError as error:
+        if line.startswith(b"["):
+            raise _array() from None
+        goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
+        hint = "; each object must be on one line: convert the file with jq -c . FILE" if goes_on else ""
+        raise RowError(f"invalid JSON ({error}){hint}") from None
+    if isinstance(fields, list):
+        raise _array()
+    if not isinstance(fields, dict):
+        raise RowError("each line must be a JSON object")
+    return fields
+
+
+def _array() -> RowError:
+    return RowError("found an array, but each line must be a JSON object: convert the file with jq -c '.[]' FILE")
+
+
+def _key(value: object) -> bytes | None:
+    """Convert a field to a record key. Text is unchanged, null means no key, and other values are encoded as JSON."""
+    if value is None:
+        return None
+    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise RowError(f"the key {json.dumps(text)} is not valid Unicode: it contains an unpaired surrogate") from None
+
+
+def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
+    """Convert a JSON line to a record whose value is the line itself, without re-encoding it."""
+    line = line.strip()
+    if not exact:
+        line = line.removeprefix(UTF8_MARK)  # concatenated files have one in the middle
+    if not line:
+        return []
+    fields = json_fields(line)
+    if key is None:
+        return [(None, line)]
+    if key not in fields:
+        raise RowError(f"there is no field '{key}' among {shown(fields)}")
+    return [(_key(fields[key]), line)]
+
+
+def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
+    """Convert each CSV row to a record whose value is a JSON object, keyed by column name."""
+    return [
+        (
+            None if table.key is None else row[table.key].encode(),
+            json.dumps(row, separators=(",", ":"), ensure_ascii=False).encode(),
+        )
+        for row in rows
+    ]

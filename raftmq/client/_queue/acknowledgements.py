@@ -1,0 +1,472 @@
+"""Settles (acknowledges, releases, retries or parks) queue messages, with one request per batch and partition.
+
+Settling a token again in the same way returns the same response. So every failed request is retried for as long as its
+error is retriable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from raftmq.client._net import protobuf_conversion
+from raftmq.client._net.connection import NodeChannel
+from raftmq.client._net.protobuf_conversion import checked, to_duration
+from raftmq.client._net.router import Router
+from raftmq.client._produce.record_encoding import check_acks, to_record
+from raftmq.client.retry import OutcomeTracker, with_outcome
+from raftmq.client.types import Acks, BatchReceipt, NewRecord
+from raftmq.common import grpc_status
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError
+from raftmq.v1 import queue_pb2, types_pb2
+
+CALL_TIMEOUT_MS = 10_000
+IN_FLIGHT_MAX = 2
+"""The limit on requests in flight per partition. Further messages are collected for the next request."""
+TOKENS_MAX = 1_000
+"""The maximum number of tokens in a request, not counting those that must go with the last one."""
+POLL_WAIT_S = 0.02
+"""The longest time that background acknowledgements wait for a poll in flight, so that the next poll can carry them."""
+ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
+"""The broker's size limits, in bytes, for an error text and for the reason for parking."""
+
+
+class SettleKind(Enum):
+    """The ways in which a worker can settle a message."""
+
+    ACK = "ack"
+    RELEASE = "release"
+    RETRY = "retry"
+    PARK = "park"
+
+
+@dataclass(frozen=True, slots=True)
+class SettleResult:
+    """The result of settling a message."""
+
+    already_processed: bool = False
+    is_at_end: bool = False
+    """Whether the message was parked or dropped instead of redelivered, after too many failures or deliveries."""
+
+
+_SETTLED = SettleResult()
+
+
+@dataclass(frozen=True, slots=True)
+class AckReceipt:
+    """The result of atomically acknowledging messages and publishing records."""
+
+    receipt: BatchReceipt | None
+    """The receipt of the records, which share a log entry with the acknowledgements. None if nothing was published."""
+    already_processed: tuple[int, ...] = ()
+    """The positions of messages whose processed key was already recorded. They are acknowledged; the rest stay
+    leased."""
+
+
+class SettleOptions(NamedTuple):
+    """Describes how a message is settled. Messages with equal options share a request."""
+
+    kind: SettleKind
+    delay_ms: int | None = None
+    reason: str = ""
+    error: str = ""
+    undelivered: bool = False
+    """For a release, whether the application never saw the message, so that it does not count as a delivery."""
+
+
+_ACK = SettleOptions(SettleKind.ACK)
+_UNDELIVERED = SettleOptions(SettleKind.RELEASE, undelivered=True)
+
+
+class SettleCallback(Protocol):
+    """Receives the result of settling a message. It is a future, or a callback object with the same methods."""
+
+    def done(self) -> bool: ...
+    def set_result(self, result: SettleResult, /) -> None: ...
+    def set_exception(self, error: BaseException, /) -> None: ...
+
+
+Results = Mapping[int, SettleResult | BaseException]
+"""The results of messages that were settled together, by position. Those that simply succeeded are left out."""
+
+
+class PendingSettle(NamedTuple):
+    """One or more messages that are waiting to be settled in the same request."""
+
+    options: SettleOptions
+    tokens: Sequence[bytes]
+    report: Callable[[Results], None]
+    """Called once, when the request has ended."""
+    processed_key: bytes = b""
+    """The deduplication key of a single message."""
+    is_doubtful: bool = False
+    """Whether a failed request may have settled the messages."""
+
+
+class HasToken(Protocol):
+    token: bytes
+
+
+MessageT = TypeVar("MessageT", bound=HasToken)
+
+
+class _Batch(NamedTuple):
+    """Collects background acknowledgements until they are sent together in one request."""
+
+    messages: list[Any]
+    tokens: list[bytes]
+    report: Callable[[Any, Results], None]
+
+
+_token_of = attrgetter("token")
+
+
+def tokens_of(pending: Sequence[PendingSettle]) -> list[bytes]:
+    tokens: list[bytes] = []
+    for one in pending:
+        tokens += one.tokens
+    return tokens
+
+
+def _complete(callbacks: Sequence[SettleCallback], results: Results) -> None:
+    """Pass each message's result to its own callback."""
+    for position, callback in enumerate(callbacks):
+        if callback.done():
+            continue
+        result = results.get(position, _SETTLED)
+        if isinstance(result, BaseException):
+            callback.set_exception(result)
+        else:
+            callback.set_result(result)
+
+
+class Settler:
+    """Settles the messages of one partition and group. A failed request is retried for up to ``timeout_ms``."""
+
+    def __init__(self, router: Router, topic: str, group: str, partition: int, timeout_ms: int) -> None:
+        self._router = router
+        self._topic = topic
+        self._group = group
+        self._partition = partition
+        self._timeout_ms = timeout_ms
+        self._pending: list[PendingSettle] = []
+        self._batch: _Batch | None = None
+        self._is_due = False
+        self._calls: set[asyncio.Task[None]] = set()
+        self._piggybacks = True
+        """Whether acknowledgements are piggybacked on polls. This stops once a node ignores them."""
+        self._is_polling = False
+        """Whether a poll that does not wait for messages is in flight, so that the next one is likely to follow
+        soon."""
+        self._poll_wait: asyncio.TimerHandle | None = None
+
+    def settle(
+        self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
+    ) -> asyncio.Future[SettleResult]:
+        """Settle one message. The future raises LeaseExpired, InvalidArgument, or the last error if no node
+        answered."""
+        options = SettleOptions(kind, delay_ms, reason, error)
+        callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(options, (token,), partial(_complete, (callback,)), processed_key))
+        self._wake()
+        return callback
+
+    def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
+        """Return a prefetched message that the application never received to the queue, without counting a delivery.
+
+        The future raises the same errors as that of `settle`.
+        """
+        callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(_UNDELIVERED, (token,), partial(_complete, (callback,))))
+        self._wake()
+        return callback
+
+    def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
+        """Acknowledge messages in the background. `report` receives each message and its result exactly once, together
+        with other messages of the same request.
+        """
+        if len(messages) > TOKENS_MAX:
+            for first in range(0, len(messages), TOKENS_MAX):
+                self.ack_batch(messages[first : first + TOKENS_MAX], report)
+            return
+        batch = self._batch
+        if batch is None or batch.report is not report or len(batch.tokens) + len(messages) > TOKENS_MAX:
+            batch = self._batch = _Batch([], [], report)
+            self._pending.append(PendingSettle(_ACK, batch.tokens, partial(report, batch.messages)))
+        batch.messages.extend(messages)
+        batch.tokens.extend(map(_token_of, messages))
+        if not self._is_polling:
+            self._wake()
+        elif self._poll_wait is None:
+            self._poll_wait = asyncio.get_running_loop().call_later(POLL_WAIT_S, self._end_poll_wait)
+
+    def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
+        """Acknowledge messages in one request and in this order, and report each result to the message's callback."""
+        tokens, callbacks = [token for token, _ in acks], [callback for _, callback in acks]
+        self._pending.append(PendingSettle(_ACK, tokens, partial(_complete, callbacks)))
+        self._wake()
+
+    async def extend(
+        self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
+    ) -> tuple[int, dict[int, RaftmqError]]:
+        """Extend the leases of the messages that `tokens` identify.
+
+        Return the remaining milliseconds of the shortest lease, counted from the response, and the errors of the leases
+        that were not extended, by index in `tokens`. Raises the last error if no node responded.
+        """
+        request = checked(queue_pb2.ExtendRequest)(
+            topic=self._topic,
+            group=self._group,
+            tokens=tokens,
+            lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
+            alone=alone,
+        )
+        response, doubtful = await self._call(lambda node: node.queue.Extend, request)
+        refused = {failure.position: _rejection(failure.error, doubtful) for failure in response.failures}
+        return int(response.lease.ToMilliseconds()), refused
+
+    async def ack_and_publish(
+        self, tokens: Sequence[bytes], processed_keys: Sequence[bytes], records: Sequence[NewRecord], acks: Acks
+    ) -> AckReceipt:
+        """Atomically acknowledge messages and publish records. Raises LeaseExpired, the error that rejected the
+        records, or the last attempt's error, whose outcome is UNKNOWN if any attempt may have been applied.
+        """
+        check_acks(acks)
+        request = checked(queue_pb2.AckAndPublishRequest)(
+            topic=self._topic,
+            group=self._group,
+            tokens=tokens,
+            processed_keys=processed_keys,
+            records=[to_record(record, self._router.metadata.clock) for record in records],
+            acks=acks.value,
+        )
+        request.timeout.FromMilliseconds(min(self._timeout_ms, CALL_TIMEOUT_MS))
+        loop = asyncio.get_running_loop()
+        began, attempts = loop.time(), 0
+
+        def select(node: NodeChannel) -> Any:
+            nonlocal attempts
+            attempts += 1
+            return node.queue.AckAndPublish
+
+        response, _ = await self._call(select, request)
+        if not response.HasField("receipt"):
+            return AckReceipt(None, tuple(response.already_processed))
+        latency_us = int((loop.time() - began) * 1_000_000)
+        return AckReceipt(protobuf_conversion.receipt(response.receipt, latency_us=latency_us, attempts=attempts))
+
+    async def ack_in(self, transaction: types_pb2.Transaction, tokens: Sequence[bytes]) -> None:
+        """Acknowledge messages as part of `transaction`.
+
+        Raises the first error, such as LeaseExpired, if any message is rejected. The transaction must then be aborted.
+        """
+        for first in range(0, len(tokens), TOKENS_MAX):
+            request = queue_pb2.AckRequest(
+                topic=self._topic,
+                group=self._group,
+                tokens=tokens[first : first + TOKENS_MAX],
+                transaction=transaction,
+            )
+            response, doubtful = await self._call(lambda node: node.queue.Ack, request)
+            for failure in response.failures:
+                raise _rejection(failure.error, doubtful)
+
+    # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
+
+    def take_acks(self) -> list[PendingSettle]:
+        """Remove and return the pending acknowledgements, to be piggybacked on a Receive request. The leader then
+        writes one log entry for both.
+
+        The caller must pass them to `acked` or `not_acked`.
+        """
+        if not self._piggybacks:
+            return []
+        self._is_polling = True
+        acks = [pending for pending in self._pending if pending.options == _ACK and not pending.processed_key]
+        if sum([len(pending.tokens) for pending in acks]) > TOKENS_MAX:
+            return []
+        self._remove(acks)
+        return acks
+
+    def acked(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
+        """Report the results of the acknowledgements that were sent along with a Receive request.
+
+        If the node runs an older release that ignored them, send them again in a request of their own.
+        """
+        self._end_poll_wait()
+        if response.HasField("acked"):
+            _resolve(messages, response.acked, doubtful=False)
+        elif messages:
+            self._piggybacks = False
+            self.not_acked(messages)
+
+    def not_acked(self, messages: Sequence[PendingSettle]) -> None:
+        """Requeue the acknowledgements of a failed poll, to be sent in a request of their own."""
+        self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
+        self._end_poll_wait()
+
+    def _end_poll_wait(self) -> None:
+        self._is_polling = False
+        if self._poll_wait is not None:
+            self._poll_wait.cancel()
+            self._poll_wait = None
+        if self._pending:
+            self._wake()
+
+    async def drained(self) -> None:
+        """Wait until every pending settlement has succeeded or failed."""
+        self._end_poll_wait()
+        while self._pending or self._calls:
+            if self._calls:
+                await asyncio.wait(set(self._calls))
+            else:
+                await asyncio.sleep(0)
+
+    def _wake(self) -> None:
+        """Schedule the pending acknowledgements and other settlements to be sent two event loop iterations from now.
+
+        The delay lets a Receive request in the next iteration carry them instead.
+        """
+        if not self._is_due:
+            self._is_due = True
+            loop = asyncio.get_running_loop()
+            loop.call_soon(loop.call_soon, self._send)
+
+    def _send(self) -> None:
+        self._is_due = False
+        while self._pending and len(self._calls) < IN_FLIGHT_MAX:
+            options = self._pending[0].options
+            alike, count = [], 0
+            for pending in self._pending:
+                if pending.options == options:
+                    alike.append(pending)
+                    if (count := count + len(pending.tokens)) >= TOKENS_MAX:
+                        break
+            self._remove(alike)
+            call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
+            self._calls.add(call)
+            call.add_done_callback(self._done)
+
+    def _remove(self, taken: Sequence[PendingSettle]) -> None:
+        """Remove the messages that a request has taken from the pending list."""
+        self._batch = None
+        if len(taken) == len(self._pending):
+            self._pending = []
+        elif taken:
+            known = set(map(id, taken))
+            self._pending = [pending for pending in self._pending if id(pending) not in known]
+
+    def _done(self, call: asyncio.Task[None]) -> None:
+        self._calls.discard(call)
+        if self._pending:
+            self._wake()
+
+    async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
+        tokens, keys = tokens_of(messages), [one.processed_key for one in messages for _ in one.tokens]
+        try:
+            select, request = settle_request(self._topic, self._group, options, tokens, keys)
+            response, doubtful = await self._call(select, request)
+        except BaseException as error:
+            if len(messages) > 1 and isinstance(error, InvalidArgument):
+                # One message has an invalid value. Find it by bisection, and settle the others.
+                half = len(messages) // 2
+                await asyncio.gather(self._settle(options, messages[:half]), self._settle(options, messages[half:]))
+                return
+            for message in messages:
+                doubt = OutcomeTracker(message.is_doubtful)
+                errors = [doubt.of(error).copy() if isinstance(error, RaftmqError) else error for _ in message.tokens]
+                message.report(dict(enumerate(errors)))
+            if not isinstance(error, RaftmqError):
+                raise
+            return
+        _resolve(messages, response, doubtful=doubtful)
+
+    async def _call(self, select: Callable[[NodeChannel], Any], request: Any) -> tuple[Any, bool]:
+        """Send a request with retries, and return the response and whether an earlier attempt may have been applied."""
+        doubt = OutcomeTracker()
+
+        async def attempt() -> Any:
+            try:
+                return await self._router.to_partition(
+                    self._topic, self._partition, select, request, timeout_ms=min(self._timeout_ms, CALL_TIMEOUT_MS)
+                )
+            except RaftmqError as error:
+                doubt.note(error)
+                raise
+
+        try:
+            response = await self._router.policy.call(
+                attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms
+            )
+        except RaftmqError as error:
+            raise doubt.of(error) from None
+        return response, doubt.is_there
+
+
+def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
+    """Report the results of `messages`, which `response` lists by the position of their tokens in the request."""
+    refused = {failure.position: failure.error for failure in response.failures}
+    known = set(getattr(response, "already_processed", ()))
+    ended = set(getattr(response, "at_end", ()))
+    first = 0
+    for message in messages:
+        results: dict[int, SettleResult | BaseException] = {}
+        for position in range(first, first + len(message.tokens)) if refused or known or ended else ():
+            if position in refused:
+                results[position - first] = _rejection(refused[position], doubtful or message.is_doubtful)
+            elif position in known or position in ended:
+                results[position - first] = SettleResult(position in known, position in ended)
+        first += len(message.tokens)
+        message.report(results)
+
+
+def _rejection(error: Any, doubtful: bool) -> RaftmqError:
+    """Convert the broker's refusal to settle a message to an exception.
+
+    The outcome is UNKNOWN if `doubtful` is set, because an earlier attempt may have ended the lease.
+    """
+    rejection = grpc_status.from_message(error)
+    return with_outcome(rejection, Outcome.UNKNOWN) if doubtful else rejection
+
+
+def settle_request(
+    topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
+) -> tuple[Callable[[NodeChannel], Any], Any]:
+    """Return the gRPC method and the request that settle these tokens. Raises InvalidArgument for invalid values."""
+    match options.kind:
+        case SettleKind.ACK:
+            keys = processed_keys if any(processed_keys) else ()
+            ack = checked(queue_pb2.AckRequest)(topic=topic, group=group, tokens=tokens, processed_keys=keys)
+            return lambda node: node.queue.Ack, ack
+        case SettleKind.RELEASE:
+            return lambda node: node.queue.Release, checked(queue_pb2.ReleaseRequest)(
+                topic=topic, group=group, tokens=tokens, undelivered=options.undelivered
+            )
+        case SettleKind.RETRY:
+            retry = checked(queue_pb2.RetryRequest)(
+                topic=topic,
+                group=group,
+                tokens=tokens,
+                delay=None if options.delay_ms is None else to_duration(options.delay_ms, "delay_ms"),
+                error=_shortened(options.error),
+            )
+            return lambda node: node.queue.Retry, retry
+        case SettleKind.PARK:
+            park = checked(queue_pb2.ParkRequest)(
+                topic=topic,
+                group=group,
+                tokens=tokens,
+                reason=_shortened(options.reason, REASON_BYTES_MAX),
+                error=_shortened(options.error),
+            )
+            return lambda node: node.queue.Park, park
+
+
+def _shortened(text: str, most: int = ERROR_BYTES_MAX) -> str:
+    """Truncate `text` to the `most` bytes that the broker accepts, replacing any unpaired surrogates."""
+    return text.encode(errors="replace")[:most].decode(errors="ignore")

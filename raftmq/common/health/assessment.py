@@ -1,0 +1,380 @@
+"""Assesses the health of a cluster from its nodes' responses. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import field
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from statistics import median_low
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.health.merge_reports import Survey
+from raftmq.common.health.tls_migration import before_permissions, commands, missing_rules, with_commands
+from raftmq.common.health.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    NodeView,
+    PartitionDescription,
+    ReplicaDescription,
+    ServerDescription,
+    TopicDescription,
+)
+
+
+class Level(Enum):
+    """The overall health level of a cluster.
+
+    HEALTHY: no problem is known. DEGRADED: the cluster is available with reduced redundancy, such as a replica out of
+    sync. UNAVAILABLE: the controller has no leader, or a partition cannot be read or written.
+    """
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    UNAVAILABLE = "unavailable"
+
+
+PARTITIONS_NAMED = 3
+EXPIRES_SOON = timedelta(days=14)
+CLOCKS_APART_MS = 60_000
+"""Clocks that differ by more are reported. Nodes respond within seconds of each other, and synchronized clocks differ
+by less than a second.
+"""
+
+
+@frozen
+class Health:
+    level: Level
+    reasons: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.level.value}: {'; '.join(self.reasons)}"
+
+
+@frozen
+class Finding:
+    """One health problem, and the node or topic that it concerns."""
+
+    text: str
+    node: int = 0
+    topic: str = ""
+    is_urgent: bool = False
+
+
+@frozen
+class Snapshot:
+    """The state that a cluster's nodes reported at one moment.
+
+    ``cluster`` is the state that the responses of all nodes give together. ``replicas`` has each node's own description
+    of its replicas, or None for a node that did not respond. ``survey`` has each node's response, and is None if the
+    nodes were not asked individually.
+    """
+
+    cluster: ClusterDescription
+    replicas: Mapping[int, tuple[ReplicaDescription, ...] | None]
+    unready: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
+    """The reasons why each node is not ready, as the node itself reports them."""
+    survey: Survey | None = None
+    taken: datetime = field(default_factory=lambda: datetime.now(UTC))
+
+    @property
+    def silent(self) -> Mapping[int, str]:
+        """The expected nodes that did not respond, each with the reason, or "" if that is unknown."""
+        if self.survey is not None:
+            return self.survey.silent
+        return {n.info.node_id: "" for n in self.cluster.nodes if self.replicas.get(n.info.node_id) is None}
+
+    @property
+    def away(self) -> list[int]:
+        """The nodes that are down: they did not respond, and no other node hears from them."""
+        heard = frozenset[int]() if self.survey is None else self.survey.heard
+        return sorted(self.silent.keys() - heard)
+
+    @property
+    def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
+        """The broker processes grouped by host, keyed by the node id of each host's main process, which is listed
+        first.
+        """
+        hosts: dict[int, list[ClusterNodeDescription]] = {}
+        for node in sorted(self.cluster.nodes, key=lambda node: node.info.node_id):
+            hosts.setdefault(node.info.parent_node_id or node.info.node_id, []).append(node)
+        return hosts
+
+    def name_hosts(self, nodes: Sequence[int]) -> str:
+        """Format node ids for a message, such as "nodes 1, 2". If all processes of a host are included, list the host
+        once.
+        """
+        labels = {node: str(node) for node in nodes}
+        for host, processes in self.hosts.items():
+            ids = [process.info.node_id for process in processes]
+            if len(ids) > 1 and all(number in labels for number in ids):
+                labels = {node: label for node, label in labels.items() if node not in ids[1:]}
+                labels[host] = f"{host} (all {len(ids)} processes)"
+        return f"node{'' if len(labels) == 1 else 's'} {', '.join(labels.values())}"
+
+    @property
+    def views(self) -> Mapping[int, NodeView]:
+        """Each node's report on its own local state, by node id. Nodes that are too old to send one are omitted."""
+        answers = {} if self.survey is None else self.survey.views
+        return {node: answer.view for node, answer in answers.items() if answer.view is not None}
+
+    @property
+    def lost(self) -> Sequence[tuple[int, int]]:
+        return () if self.survey is None else self.survey.lost
+
+    @property
+    def partitions(self) -> list[tuple[TopicDescription, PartitionDescription]]:
+        return [(topic, partition) for topic in self.cluster.topics for partition in topic.partitions]
+
+    def lag(self, topic: str, partition: int, node: int) -> int | None:
+        """Return how many entries a node lags behind the partition's leader, or None if no leader reports it."""
+        for replicas in self.replicas.values():
+            for replica in replicas or ():
+                if replica.role == "leader" and (replica.topic, replica.partition) == (topic, partition):
+                    return replica.lag.get(node, 0 if replica.leader == node else None)
+        return None
+
+    def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
+        """Return why a node's replica does not count as in sync yet, or "" if it does or its state is unknown.
+
+        A "suspect" replica may have lost entries that it had acknowledged, and neither votes nor counts towards a
+        quorum until it has them all again. A replica that is "catching up" is running but not in sync. A replica is
+        "away" if its node does not respond.
+        """
+        known = self.replicas.get(node, ())
+        if known is None:
+            return "" if node in partition.in_sync else "away"
+        if any(
+            replica.suspect for replica in known if (replica.topic, replica.partition) == (topic, partition.partition)
+        ):
+            return "suspect"
+        return "catching up" if partition.in_sync and node not in partition.in_sync else ""
+
+
+def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
+    """Return the reasons why a node is not ready, as its process reports them.
+
+    A node whose release is too old for such a report is judged by its boot count. If the cluster knows only an older
+    boot count, it has not admitted the node since its last start.
+    """
+    if not process.unready and process.boot_count > node.boot_count:
+        return (
+            "it has not been admitted to the cluster since it started, perhaps because its release is too old: see "
+            "its log",
+        )
+    return process.unready
+
+
+def health(snapshot: Snapshot) -> Health:
+    cluster = snapshot.cluster
+    partitions = snapshot.partitions
+    fatal, lesser = list(_fatal(snapshot)), [finding.text for finding in _lesser(snapshot)]
+    if fatal:
+        return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
+    if lesser:
+        return Health(Level.DEGRADED, tuple(lesser))
+    hosts = len(snapshot.hosts)
+    processes = f" with {len(cluster.nodes)} processes" if len(cluster.nodes) > hosts else ""
+    reasons = (
+        f"{count(hosts, 'node')}{processes}, controller on node {cluster.controller}",
+        f"{count(len(partitions), 'partition')} led and in sync" if partitions else "no topics yet",
+    )
+    return Health(Level.HEALTHY, reasons)
+
+
+def findings(snapshot: Snapshot) -> list[Finding]:
+    """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
+    return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
+
+
+def _fatal(snapshot: Snapshot) -> Iterator[str]:
+    if snapshot.cluster.controller is None:
+        yield _leaderless_controller(snapshot)
+    partitions = snapshot.partitions
+    leaderless = [(topic, described) for topic, described in partitions if described.leader is None]
+    if leaderless:
+        yield f"{count(len(leaderless), 'partition')} without a leader: {name_partitions(leaderless)}"
+    starved = [
+        (topic, described)
+        for topic, described in partitions
+        if described.leader is not None and described.in_sync and len(described.in_sync) < topic.min_in_sync_replicas
+    ]
+    if starved:
+        few = "with too few in-sync replicas to accept writes"
+        yield f"{count(len(starved), 'partition')} {few}: {name_partitions(starved)}"
+
+
+def _leaderless_controller(snapshot: Snapshot) -> str:
+    """Return the health message for a controller without a leader: either the quorum is lost, or an election is
+    running.
+    """
+    voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
+    down = [node for node in voters if node in snapshot.away]
+    if voters and 2 * (len(voters) - len(down)) <= len(voters):
+        return (
+            f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
+            f"{'is' if len(down) == 1 else 'are'} down, and nothing can be changed until enough of them are back. If "
+            "their disks are lost permanently, 'raftmq cluster recover' shows how to continue without them"
+        )
+    return "the controller has no leader: an election is in progress"
+
+
+def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
+    cluster, down = snapshot.cluster, snapshot.away
+    if down:
+        yield Finding(f"{snapshot.name_hosts(down)} down", down[0], is_urgent=True)
+    yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
+    for node, why in snapshot.silent.items():
+        if node not in down:
+            yield Finding(
+                f"node {node} is running but does not respond" + (f": {why}" if why else ""), node, is_urgent=True
+            )
+    yield from _outside(snapshot)
+    yield from _expiring(snapshot)
+    yield from _throttled(snapshot)
+    short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
+    if short:
+        text = f"low disk space on node {numbers(short, ', ')}: it rejects writes"
+        yield Finding(text, short[0], is_urgent=True)
+    for node, view in sorted(snapshot.views.items()):
+        if view.slow_sync_ms:
+            yield Finding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
+    yield from _clocks(snapshot)
+    behind = [
+        (topic, described)
+        for topic, described in snapshot.partitions
+        if described.in_sync and set(described.replicas) - set(described.in_sync)
+    ]
+    if behind:
+        on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
+        out = f"with a replica out of sync on {snapshot.name_hosts(on)}"
+        yield Finding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
+    suspect = sorted(
+        {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
+        | {node for node, view in snapshot.views.items() if view.suspect}
+    )
+    if suspect:
+        yield Finding(f"suspect (may have lost synced data): node {numbers(suspect, ', ')}", suspect[0])
+
+
+def _links(snapshot: Snapshot) -> Iterator[str]:
+    """Yield a health message for each network failure between running nodes, starting with the worst affected node."""
+    lost = set(snapshot.lost)
+    look = "although all of them are running: check the network between them"
+    while lost:
+        counted = Counter(node for pair in sorted(lost) for node in pair)
+        node = max(sorted(counted), key=counted.__getitem__)
+        mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
+        if len(mutual) == 1:
+            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}"
+        elif mutual:
+            yield f"node {node} and {name_nodes(mutual)} cannot reach each other, {look}"
+        for source, target in sorted(lost):
+            if node in (source, target) and (target, source) not in lost:
+                yield f"node {source} cannot reach node {target}, {look}"
+        lost = {pair for pair in lost if node not in pair}
+
+
+def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:
+    """Return one node's status report per host, since the processes of a host share their certificate and clock."""
+    additional = {node.info.node_id for node in snapshot.cluster.nodes if node.info.parent_node_id}
+    return [(node, view) for node, view in sorted(snapshot.views.items()) if node not in additional]
+
+
+def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report certificates that expire within `EXPIRES_SOON`. Nothing can connect to a node with an expired
+    certificate.
+    """
+    for node, view in _host_views(snapshot):
+        if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
+            continue
+        left = view.certificate_expires - snapshot.taken
+        left_ms = left // timedelta(milliseconds=1)
+        when = f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
+        text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew'"
+        yield Finding(text, node, is_urgent=left < timedelta(days=1))
+
+
+def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report nodes whose clock differs from those of the others."""
+    clocks = {node: view.time_ms for node, view in _host_views(snapshot) if view.time_ms}
+    middle = median_low(clocks.values()) if clocks else 0
+    for node, time_ms in clocks.items():
+        if abs(time_ms - middle) >= CLOCKS_APART_MS:
+            way = "ahead" if time_ms > middle else "behind"
+            yield Finding(
+                f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': check time "
+                "synchronization on its host",
+                node,
+            )
+
+
+def duration(milliseconds: int) -> str:
+    """Format a duration, such as "4 s", "3 min", "2 h" or "5 days"."""
+    for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
+        if milliseconds >= size:
+            return f"{milliseconds // (size // 2)} {unit}"
+    return f"{milliseconds // 1000} s"
+
+
+def _outside(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
+    known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
+    cut = {node for pair in snapshot.lost for node in pair}
+    for node, unready in sorted(snapshot.unready.items()):
+        # A missing controller and processes that are down are reported from all nodes' responses, not from this one's.
+        reasons = [why for why in unready if not why.startswith(("controller:", "processes:"))]
+        yield from (Finding(f"node {node}: {why}", node) for why in reasons)
+        if node not in known and not reasons:
+            yield Finding(f"node {node} is running, but has not registered with the controller yet", node)
+    for node, info in known.items():
+        if info.fenced and node not in snapshot.silent and node not in cut:
+            yield Finding(f"node {node} fenced: the controller has not received its heartbeats", node)
+
+
+def _throttled(snapshot: Snapshot) -> Iterator[Finding]:
+    for view in snapshot.views.values():
+        for throttle in view.restraints:
+            whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
+            text = f"{whose} {'are' if throttle.refuses else 'may soon be'} throttled: {throttle.cause}"
+            yield Finding(text, topic=throttle.topic, is_urgent=throttle.refuses)
+
+
+def openness(snapshot: Snapshot) -> list[str]:
+    """Return a warning if the cluster lacks authentication or ACLs, or an empty list."""
+    cluster, views = snapshot.cluster, snapshot.views
+    if open_nodes := sorted(node for node, view in views.items() if view.open):
+        which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"
+        return [f"unsecured{which}: anyone who can reach the client port has full access"]
+    lax = sorted(
+        node for node, view in views.items() if view.certificate_expires is not None and not view.enforces_permissions
+    )
+    if not lax:
+        return []
+    which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
+    line = f"no permissions{which}: anyone with a certificate has full access"
+    if len(lax) < len(views):
+        return [line]  # a migration is in progress: ``tls_migration.progress`` gives the next step
+    if not (todo := "; ".join(before_permissions(views))):
+        return [f"{line}. With 'permissions', no recently seen client would be rejected"]
+    return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]
+
+
+def numbers(values: Iterable[int], between: str = " ") -> str:
+    return between.join(map(str, values))
+
+
+def name_nodes(nodes: Sequence[int], between: str = ", ") -> str:
+    return f"node{'' if len(nodes) == 1 else 's'} {numbers(nodes, between)}"
+
+
+def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescription]]) -> str:
+    """Name the first `PARTITIONS_NAMED` partitions, and count the others."""
+    named = ", ".join(f"{topic.name}/{partition.partition}" for topic, partition in partitions[:PARTITIONS_NAMED])
+    more = len(partitions) - PARTITIONS_NAMED
+    return f"{named} and {more} more" if more > 0 else named
+
+
+def count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,80 @@
+"""Summarizes how far consumer groups have read each partition, so that its leader can retain unread records."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import MappingProxyType
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Offset
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import TopicPartition
+
+LEFT = Offset(2**63 - 1)
+"""The position of a group that no longer reads a partition. It never lags."""
+
+
+@frozen
+class Consumers:
+    """A summary of the consumer groups that read one partition."""
+
+    lowest: Offset | None = None
+    """The lowest committed offset, including those of open transactions, or None if there is none."""
+    is_awaited: bool = False
+    """Whether a group reads the partition but has not committed an offset for it yet."""
+    lowest_group: str = ""
+    """The group that is furthest behind, with ties broken by name. Empty if there is none or its name is unknown."""
+    slowest: Offset | None = None
+    """The same as `lowest`, except that groups that now read other topics count as `LEFT`. None if it equals
+    `lowest`.
+    """
+
+    @property
+    def behind(self) -> Offset | None:
+        """The offset of the group that is furthest behind, or None if there is no group."""
+        return self.lowest if self.slowest is None else self.slowest
+
+
+NOBODY = Consumers()
+
+
+def consumers_of(
+    groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
+) -> dict[TopicPartition, Consumers]:
+    """Return a summary of consumer group progress for each partition of these topics.
+
+    Only partitions that a group reads or has an offset in are included.
+
+    `names` maps topic ids to names. Without it, no group counts as having left a topic.
+    """
+    found: dict[TopicPartition, Consumers] = {}
+    for group in sorted(groups, key=lambda group: group.name):
+        left = {at for at in topic_ids if at in names and group.size and not group.reads(at, names[at])}
+        for key, offset in _lowest_offsets(group):
+            if key.topic_id in topic_ids:
+                its = Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
+                found[key] = joined(found.get(key, NOBODY), its)
+        for topic in group.facts.values():
+            if topic.topic_id in topic_ids:
+                for key in topic.every():
+                    if key not in group.offsets and key not in group.pending:
+                        found[key] = joined(found.get(key, NOBODY), Consumers(is_awaited=True))
+    return found
+
+
+def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
+    """Yield the lowest offset at which the group may resume, for each partition with a committed offset."""
+    pending = group.pending
+    for key, committed in group.offsets.items():
+        offset = committed.position.offset
+        yield key, Offset(min(offset, pending.lowest(key)) if key in pending else offset)
+    yield from ((key, Offset(pending.lowest(key))) for key in pending if key not in group.offsets)
+
+
+def joined(one: Consumers, other: Consumers) -> Consumers:
+    """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
+    lowest = min((each.lowest for each in (one, other) if each.lowest is not None), default=None)
+    behind = [each for each in (one, other) if each.behind is not None]
+    last = min(behind, key=lambda each: each.behind or 0, default=NOBODY)
+    slowest = None if last.behind == lowest else last.behind
+    return Consumers(lowest, one.is_awaited or other.is_awaited, last.lowest_group, slowest)

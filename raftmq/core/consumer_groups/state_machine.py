@@ -1,0 +1,348 @@
+"""The state machine of a group coordinator, which derives consumer groups by applying its committed log in order.
+
+Unlike a partition's log, this one is not needed once it is applied, because the derived state contains all its effects.
+So every entry may be trimmed once no replica needs it for catching up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from raftmq.common.ids import LogIndex, ProducerId, WallMs
+from raftmq.core.consumer_groups import commands, state_codec
+from raftmq.core.consumer_groups.commands import Change
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS, ProducerEpoch
+from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.errors import PreconditionFailed, RaftmqError, UnknownGroup, UnknownMember
+from raftmq.internal.v1 import storage_pb2
+
+APPLIED_KEY = b""
+GROUPS_MAX = 10_000
+"""The maximum number of groups per coordinator. Every replica holds them in memory."""
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+Result = RaftmqError | list[RaftmqError | None] | None
+"""The result of a change: an error, an error or None for each offset of a commit, or None for success."""
+
+
+class GroupsMachine(StateMachine):
+    """The state machine that holds the consumer groups of one group coordinator.
+
+    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.groups: dict[str, ConsumerGroup] = {}
+        self.producers: dict[tuple[str, ProducerId], ProducerEpoch] = {}
+        """The producers whose transactions commit offsets in a group, in order of last use. They outlive the group,
+        because a late commit would otherwise recreate it.
+        """
+        self._dirty: set[str] = set()
+        self._dirty_offsets: set[tuple[str, TopicPartition]] = set()
+        self._dirty_producers: set[tuple[str, ProducerId]] = set()
+        self._taken_index = LogIndex(0)
+
+    # -- rows ------------------------------------------------------------------------------------------------------
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        offsets: list[tuple[bytes, bytes]] = []
+        producers: list[tuple[bytes, bytes]] = []
+        for kind, key, value in stored:
+            if kind is StateKind.CONSUMER_GROUP:
+                group = state_codec.decode_group(key, value)
+                self.groups[group.name] = group
+            elif kind is StateKind.COMMITTED_OFFSET:
+                offsets.append((key, value))
+            elif kind is StateKind.PENDING_OFFSETS:
+                producers.append((key, value))
+            else:
+                assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of consumer groups: {kind!r} {key!r}"
+                applied = parse_strictly(storage_pb2.AppliedRow, value)
+                self.applied_index = self._taken_index = LogIndex(applied.applied_index)
+                self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
+                self.raft_start = LogIndex(max(1, applied.raft_start))
+        rest = offsets or producers
+        assert self.applied_index > 0 or not (self.groups or rest), "consumer groups without an applied row"
+        for key, value in offsets:
+            name, partition = state_codec.decode_offset_key(key)
+            self.groups[name].offsets[partition] = state_codec.decode_offset(value)
+        self._restore_producers(producers)
+
+    def _restore_producers(self, stored: Iterable[tuple[bytes, bytes]]) -> None:
+        found: list[tuple[int, tuple[str, ProducerId], ProducerEpoch]] = []
+        for key, value in stored:
+            name, producer_id = state_codec.decode_producer_key(key)
+            producer, offsets = state_codec.decode_producer(value)
+            found.append((producer.log_tick, (name, producer_id), producer))
+            for partition, position in offsets:
+                self.groups[name].pending.put(producer_id, partition, position)
+        self.producers = {known: producer for _, known, producer in sorted(found, key=lambda one: one[:2])}
+        for group in self.groups.values():
+            group.pending.changed.clear()
+
+    def take_rows(self) -> list[StateRow]:
+        """Return the storage rows that changed since the last call, in key order, to be written in one batch."""
+        if self._taken_index == self.applied_index:
+            return []
+        self._taken_index = self.applied_index
+        taken: list[StateRow] = [self._applied_row()]
+        for name in sorted(self._dirty):
+            group = self.groups.get(name)
+            value = None if group is None else state_codec.encode_group(group)
+            taken.append((StateKind.CONSUMER_GROUP, state_codec.group_key(name), value))
+        offsets: list[StateRow] = []
+        for name, partition in self._dirty_offsets:
+            group = self.groups.get(name)
+            committed = None if group is None else group.offsets.get(partition)
+            value = None if committed is None else state_codec.encode_offset(committed)
+            offsets.append((StateKind.COMMITTED_OFFSET, state_codec.offset_key(name, partition), value))
+        taken += sorted(offsets, key=lambda row: row[1])
+        producers: list[StateRow] = [
+            (StateKind.PENDING_OFFSETS, state_codec.producer_key(*known), self._encode_producer(known))
+            for known in self._dirty_producers
+        ]
+        taken += sorted(producers, key=lambda row: row[1])
+        self._dirty.clear()
+        self._dirty_offsets.clear()
+        self._dirty_producers.clear()
+        return taken
+
+    def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
+        """Encode a transactional producer's state in one group for storage, or return None if that state is gone."""
+        producer, group = self.producers.get(known), self.groups.get(known[0])
+        if producer is None:
+            return None
+        return state_codec.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        groups = sorted((state_codec.group_key(name), group) for name, group in self.groups.items())
+        offsets = [
+            (state_codec.offset_key(name, partition), state_codec.encode_offset(committed))
+            for name, group in self.groups.items()
+            for partition, committed in group.offsets.items()
+        ]
+        producers = [
+            (state_codec.producer_key(*known), self._encode_producer(known) or b"") for known in self.producers
+        ]
+        return [
+            self._applied_row(),
+            *((StateKind.CONSUMER_GROUP, key, state_codec.encode_group(group)) for key, group in groups),
+            *((StateKind.COMMITTED_OFFSET, key, value) for key, value in sorted(offsets)),
+            *((StateKind.PENDING_OFFSETS, key, value) for key, value in sorted(producers)),
+        ]
+
+    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
+        )
+        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
+
+    # -- applying --------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: LogEntry) -> list[Result]:
+        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
+        assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
+        if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
+        if entry.kind is EntryKind.DATA or entry.base_offset:
+            raise poison(entry, "holds records, which are not allowed in a group coordinator's log")
+        command = None
+        if entry.kind is EntryKind.COMMAND:
+            try:
+                command = commands.decode(entry.inline, entry.version)
+            except PoisonEntry as error:
+                raise poison(entry, f"holds {error}") from None
+        # Nothing below can fail.
+        self._forget_producers(entry.log_tick)
+        results: list[Result] = []
+        match command:
+            case commands.Trim(index):
+                self.raft_start = max(self.raft_start, min(index, entry.index))
+            case commands.Changes(changes):
+                results = [self._change(name, change, entry) for name, change in changes]
+        self.applied_index = entry.index
+        self.log_tick = entry.log_tick
+        self.wall_ms = WallMs(entry.wall_ms)
+        return results
+
+    def _change(self, name: str, change: Change, entry: LogEntry) -> Result:
+        """Apply one change. A rejected change leaves the state as it was."""
+        if isinstance(change, commands.EndTransaction):
+            self._end_transaction(name, change, entry)
+            return None
+        try:
+            self._check_producer_epoch(name, change)
+            group = self._group(name, change)
+            result = self._decide(group, change, entry)
+        except RaftmqError as error:
+            return error
+        self.groups[name] = group
+        if not isinstance(change, commands.Commit | commands.SetOffsets) or group.is_new:
+            self._dirty.add(name)
+        group.is_new = False
+        self._settle(name, group)
+        return result
+
+    def _settle(self, name: str, group: ConsumerGroup) -> None:
+        """Mark the group's changes to be written to disk, and drop the group if it has no members and no offsets."""
+        self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
+        group.pending.changed.clear()
+        if group.is_forgettable:
+            del self.groups[name]
+            self._dirty.add(name)
+
+    # -- transactions ----------------------------------------------------------------------------------------------
+
+    def _check_producer_epoch(self, name: str, change: Change) -> None:
+        """Reject a transactional offset commit from a stale producer epoch (FencedProducer), or one that arrives before
+        the producer's previous transaction has ended in this group (NotReady).
+        """
+        if not isinstance(change, commands.Commit) or not change.producer_id:
+            return
+        known = self.producers.get((name, change.producer_id))
+        if known is not None:
+            known.expect_turn(change.producer_epoch, is_open=self._is_open(name, change.producer_id))
+
+    def _is_open(self, name: str, producer_id: ProducerId) -> bool:
+        group = self.groups.get(name)
+        return group is not None and bool(group.pending.of(producer_id))
+
+    def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
+        """Update a transactional producer's epoch and time of last activity in the consumer group `name`. If the entry
+        commits or aborts a transaction, `number` is the sequence number of that transaction marker.
+        """
+        known = self.producers.pop((name, producer_id), None)
+        last_end = known.last_end if known is not None and known.epoch == epoch else 0
+        self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)
+        self._dirty_producers.add((name, producer_id))
+
+    def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
+        """Apply a transaction's commit or abort, unless it was applied already.
+
+        The producer is remembered even if the group is gone.
+        """
+        producer_id, group = end.producer_id, self.groups.get(name)
+        known = self.producers.get((name, producer_id))
+        is_open = self._is_open(name, producer_id)
+        if known and known.knows_end(
+            end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
+        ):
+            return
+        self._use(name, producer_id, end.producer_epoch, entry, end.number)
+        if group is not None:
+            counting = group.end_transaction(producer_id, entry.log_tick, entry.wall_ms, commit=end.commit)
+            self._dirty_offsets.update((name, key) for key in counting)
+            self._settle(name, group)
+
+    def _forget_producers(self, log_tick: int) -> None:
+        """Forget expired producers that have no open transaction."""
+        gone: list[tuple[str, ProducerId]] = []
+        for known, producer in self.producers.items():
+            if log_tick - producer.log_tick < EXPIRY_MS:
+                break
+            if not self._is_open(*known):
+                gone.append(known)
+        for known in gone:
+            del self.producers[known]
+            self._dirty_producers.add(known)
+
+    # -- groups ----------------------------------------------------------------------------------------------------
+
+    def _group(self, name: str, change: Change) -> ConsumerGroup:
+        known = self.groups.get(name)
+        if known is not None:
+            return known
+        match change:
+            case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
+                if len(self.groups) >= GROUPS_MAX:
+                    raise PreconditionFailed(
+                        f"the group coordinator has reached the limit of {GROUPS_MAX} consumer groups", field="group"
+                    )
+                return ConsumerGroup(name)
+            case commands.Commit() | commands.ConfirmRevocation() | commands.Leave():
+                raise UnknownMember(f"group {name} has no members", field="member_id")
+            case _:
+                raise UnknownGroup(f"there is no group {name}", field="group")
+
+    def expect_possible(self, name: str, change: Change) -> None:
+        """Validate a consumer group change before it is proposed, by raising the error that applying it would cause.
+
+        This also checks the limits on what replicas hold. The coordinator enforces those, not the log, so concurrent
+        requests may exceed them together.
+        """
+        if isinstance(change, commands.EndTransaction):
+            return
+        self._check_producer_epoch(name, change)
+        group = self._group(name, change)
+        match change:
+            case commands.Join(member):
+                group.expect_room(member)
+            case commands.Leave(member_id) | commands.Expire(member_id) | commands.ConfirmRevocation(member_id):
+                group.member(member_id)
+            case commands.Commit(member_id, _, offsets):
+                group.expect_committer(member_id)
+                group.expect_room_beside(offsets)
+            case commands.SetOffsets(offsets):
+                group.expect_empty()
+                group.expect_room_beside(offsets)
+            case commands.DeleteOffsets(_, unread_in):
+                group.expect_unread(unread_in)
+            case commands.DeleteGroup() | commands.MarkEmpty() | commands.ExpireGroup():
+                group.expect_empty()
+                if not isinstance(change, commands.MarkEmpty):
+                    group.expect_decided()
+
+    def _decide(self, group: ConsumerGroup, change: Change, entry: LogEntry) -> Result:
+        match change:
+            case commands.Join(member, assignor, facts):
+                before = dict(group.facts)
+                group.join(member, assignor, facts)
+                self._begin_added(group, before, entry)
+            case commands.Leave(member_id) | commands.Expire(member_id):
+                group.leave(member_id)
+            case commands.ConfirmRevocation(member_id, epoch, partitions):
+                group.confirm(member_id, epoch, partitions)
+            case commands.Commit():
+                return self._commit(group, change, entry)
+            case commands.TopicsChanged(facts, deleted):
+                before = dict(group.facts)
+                lost = group.topics_changed(facts, deleted)
+                self._dirty_offsets.update((group.name, key) for key in lost)
+                self._begin_added(group, before, entry)
+            case commands.SetOffsets(offsets):
+                group.set_offsets(offsets, entry.log_tick, entry.wall_ms)
+                self._dirty_offsets.update((group.name, key) for key, _ in offsets)
+            case commands.DeleteOffsets(partitions, unread_in):
+                group.delete_offsets(partitions, unread_in)
+                self._dirty_offsets.update((group.name, key) for key in partitions)
+            case commands.SetClassic(members):
+                group.set_classic(members)
+            case commands.MarkEmpty():
+                group.rest(entry.log_tick)
+            case commands.DeleteGroup() | commands.ExpireGroup():
+                group.expect_empty()
+                group.expect_decided()
+                if isinstance(change, commands.ExpireGroup):
+                    group.expect_forgotten(change.resting_since, change.as_of)
+                self._dirty_offsets.update((group.name, key) for key in group.offsets)
+                group.offsets.clear()
+        return None
+
+    def _commit(self, group: ConsumerGroup, change: commands.Commit, entry: LogEntry) -> Result:
+        results = group.commit(change, entry.log_tick, entry.wall_ms)
+        committed = [key for (key, _), error in zip(change.offsets, results, strict=True) if error is None]
+        if not change.producer_id:
+            self._dirty_offsets.update((group.name, key) for key in committed)
+        elif committed:
+            self._use(group.name, change.producer_id, change.producer_epoch, entry)
+        return results
+
+    def _begin_added(self, group: ConsumerGroup, before: Mapping[str, TopicMetadata], entry: LogEntry) -> None:
+        added = group.begin_added(before, entry.log_tick, entry.wall_ms)
+        self._dirty_offsets.update((group.name, key) for key in added)

@@ -1,0 +1,627 @@
+"""Operations: long-running changes of the cluster's nodes and of the replicas that they hold. The controller's leader
+uses these functions to decide whether an operation may begin, which replicas it moves next, and when it has ended.
+
+As in ``topics``, the functions only return events, and an error names the field of the request. Facts that are not in
+the metadata image (which disk answers at an address, which replicas are in sync) are passed as arguments.
+
+An operation on a node covers its additional processes (``host_grouping``), so a host is drained, removed, repaired and
+returned to service as one unit. An operation on an additional process covers only that process.
+
+**Disks are declared lost** when partitions that lost their majority are recovered without them:
+
+    node 2, disk a  ──>  removed: disk a          the disk is no longer a member, and cannot rejoin
+                         node 2: *vacant*         the node keeps its id, addresses and rack, and waits for a new disk
+    partition on a  ──>  partition on node 2, vacant
+
+``repair-node`` then registers a new disk for the node, as for any node that has lost its disk. All of this is written
+as events that every version of raftmq knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import islice
+
+from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId
+from raftmq.core.metadata.events import (
+    AssignmentChanged,
+    Event,
+    MoveAbandoned,
+    MoveBegun,
+    NodeFenced,
+    NodeRegistered,
+    OperationCancelled,
+    OperationEnded,
+    OperationKind,
+    OperationStarted,
+)
+from raftmq.core.metadata.host_grouping import host_of, on_same_host, with_processes
+from raftmq.core.metadata.image import (
+    VACANT,
+    Load,
+    MetadataImage,
+    NodeRecord,
+    OperationRecord,
+    OperationState,
+    PartitionRecord,
+    TopicRecord,
+    taken,
+)
+from raftmq.core.metadata.nodes import check_host
+from raftmq.core.metadata.placement import VOTERS_LEAST, Candidate, substitute
+from raftmq.core.raft.membership import majority
+from raftmq.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotEnoughReplicas,
+    PreconditionFailed,
+    UnknownNode,
+    UnknownOperation,
+    UnknownPartition,
+    UnknownTopic,
+)
+
+MOVES_AT_ONCE = 3
+"""The number of replicas that an operation moves in parallel. Each move sends a whole log to a node that is also
+serving clients.
+"""
+
+InSync = Mapping[GroupId, Collection[NodeId]]
+"""For each group the nodes whose replicas are in sync, as reported by the group's leader. A group without a leader is
+missing, or has no nodes."""
+
+_NO_GROUP, _NO_NODE = GroupId(0), NodeId(0)
+_PORT_MAX = 65_535
+NAME_SHOWN = 100
+"""The maximum number of characters of a requested name that an error message quotes."""
+
+
+# -- beginning an operation ----------------------------------------------------------------------------------------
+
+
+def add_node(
+    image: MetadataImage, node: NodeId, answered: ReplicaId, peer_host: str, peer_port: int, wall_ms: int
+) -> list[Event]:
+    """Start adding a node to the cluster, or return a drained node to service.
+
+    `answered` identifies the node and disk that responded at the given address.
+
+    Raises AlreadyExists, PreconditionFailed.
+    """
+    if answered.node != node:
+        raise PreconditionFailed(
+            f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
+        )
+    _check_no_running_operation(image, node)
+    known = image.nodes.get(node)
+    if known is not None and known.id != answered:
+        raise PreconditionFailed(
+            f"node {node} is already in the cluster with another disk: repair the node to replace that disk",
+            field="node_id",
+        )
+    if known is not None and not known.leaving:
+        raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
+    if known is not None and (parent := image.nodes.get(known.parent)) is not None and parent.leaving:
+        raise PreconditionFailed(
+            f"node {node} is an additional process on the host of node {known.parent}, which is drained and must "
+            "be added first",
+            field="node_id",
+        )
+    if answered in image.removed:
+        raise PreconditionFailed(
+            f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
+        )
+    return [_started(image, OperationKind.ADD_NODE, node, wall_ms, answered, peer=(peer_host, peer_port))]
+
+
+def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int) -> list[Event]:
+    """Begin to move all replicas off a node.
+
+    Raises UnknownNode, AlreadyExists (the node is drained already), PreconditionFailed (no other node could take its
+    replicas, or too few nodes would stay for the controller), or NotEnoughReplicas (a partition would lose its quorum
+    during the move).
+    """
+    known = _node(image, node, "node_id")
+    _check_no_running_operation(image, node)
+    if known.leaving:
+        raise AlreadyExists(f"node {node} is drained already", field="node_id")
+    _check_enough_nodes_remain(image, node)
+    held = _held(image, lambda replica: _covers(image, node, replica))
+    target_hosts = {host_of(image, target) for target in _target_nodes(image, node)}
+    for topic, partition in held:
+        source = next(replica for replica in partition.replicas if _covers(image, node, replica))
+        _check_move_quorum(topic, partition, source.node, in_sync, "node_id")
+        if not _can_move(image, partition, source, target_hosts):
+            raise PreconditionFailed(
+                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
+                f"every other node is down or drained: add or start another node first, to keep {topic.replicas} "
+                "replicas",
+                field="node_id",
+            )
+    return [_started(image, OperationKind.DRAIN_NODE, node, wall_ms, known.id, moves=len(held))]
+
+
+def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
+    """Start removing a drained node from the cluster. If its host runs additional node processes, one removal operation
+    is started for each of them too.
+
+    Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
+    """
+    known = _node(image, node, "node_id")
+    _check_no_running_operation(image, node)
+    if not known.leaving:
+        raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
+    if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
+        topic, partition = held[0]
+        raise PreconditionFailed(
+            f"node {node} holds or is receiving {len(held)} replicas (for example of partition {partition.partition} "
+            f"of {topic.name}): drain it first",
+            field="node_id",
+        )
+    _check_enough_nodes_remain(image, node)
+    return _numbered(
+        _started(image, OperationKind.REMOVE_NODE, one.id.node, wall_ms, one.id, peer=(one.peer_host, one.peer_port))
+        for one in with_processes(image, node)
+    )
+
+
+def repair_host(
+    image: MetadataImage, node: NodeId, answered: Mapping[NodeId, ReplicaId], in_sync: InSync, wall_ms: int
+) -> list[Event]:
+    """Start a disk repair for each node process on the host `node` whose disk was replaced. Raises UnknownNode,
+    PreconditionFailed or NotEnoughReplicas.
+
+    `answered` has the disk that each process now reports.
+    """
+    _node(image, node, "node_id")
+    damaged = [
+        number
+        for number, disk in sorted(answered.items())
+        if _node(image, number, "node_id").id != disk or _lost(image, disk)
+    ]
+    return _numbered(
+        started
+        for number in damaged or [node]
+        for started in repair_node(image, number, answered[number], in_sync, wall_ms)
+    )
+
+
+def repair_node(
+    image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int
+) -> list[OperationStarted]:
+    """Start repairing a node whose disk was replaced, by rebuilding its lost replicas on the new disk. `answered` is
+    the node id and disk id that the node now reports.
+
+    Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
+    NotEnoughReplicas.
+    """
+    known = _node(image, node, "node_id")
+    _check_no_running_operation(image, node)
+    if answered.node != node:
+        raise PreconditionFailed(
+            f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
+            field="node_id",
+        )
+    if answered in image.removed:
+        raise PreconditionFailed(f"the disk of node {node} was removed from the cluster", field="node_id")
+    lost = _lost(image, answered)
+    if known.id == answered and not lost:
+        raise PreconditionFailed(
+            f"node {node} still has the disk that it registered with, so there is nothing to repair", field="node_id"
+        )
+    for topic, partition in lost:
+        if len(partition.replicas) == 1:
+            raise PreconditionFailed(
+                f"partition {partition.partition} of {topic.name} had its only replica on the lost disk: restore the "
+                "old directory, delete the topic, or restart it empty with 'raftmq cluster recover'",
+                field="node_id",
+            )
+        living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
+        _check_move_quorum(topic, partition, node, living, "node_id")
+    return [_started(image, OperationKind.REPAIR_NODE, node, wall_ms, answered, moves=len(lost))]
+
+
+def move_replica(
+    image: MetadataImage, topic_name: str, number: int, source: NodeId, target: NodeId, in_sync: InSync, wall_ms: int
+) -> list[Event]:
+    """Move a replica of a partition from node `source` to node `target`. Raises InvalidArgument, UnknownTopic,
+    UnknownPartition, UnknownNode, AlreadyExists (`target` holds a replica of the partition), PreconditionFailed,
+    NotEnoughReplicas."""
+    topic, partition = _partition(image, topic_name, number)
+    held = next((replica for replica in partition.replicas if replica.node == source), None)
+    _node(image, source, "from_node_id")
+    if held is None:
+        raise PreconditionFailed(
+            f"node {source} holds no replica of partition {number} of {topic_name}: its replicas are on nodes "
+            f"{_nodes(partition)}",
+            field="from_node_id",
+        )
+    to = _node(image, target, "to_node_id")
+    if any(replica.node == target for replica in partition.replicas_after):
+        raise AlreadyExists(
+            f"node {target} already holds a replica of partition {number} of {topic_name}", field="to_node_id"
+        )
+    if neighbour := on_same_host(image, partition.replicas, source, target):
+        raise PreconditionFailed(
+            f"replicas must be on different hosts, but node {target} shares its host with node {neighbour}, which "
+            f"holds a replica of partition {number} of {topic_name}",
+            field="to_node_id",
+        )
+    if to.fenced:
+        raise PreconditionFailed(f"node {target} is down, so it cannot receive a replica", field="to_node_id")
+    if to.leaving:
+        raise PreconditionFailed(f"node {target} is drained, so it cannot receive a replica", field="to_node_id")
+    if partition.move is not None:
+        raise PreconditionFailed(
+            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: wait "
+            "until that move has finished",
+            field="partition",
+        )
+    _check_move_quorum(topic, partition, source, in_sync, "partition")
+    started = _started(
+        image, OperationKind.MOVE_REPLICA, source, wall_ms, None, group=partition.group, to_node=target, moves=1
+    )
+    return [started, MoveBegun(started.operation, partition.group, held, to.id)]
+
+
+def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
+    """Start a cluster rebalance of about `moves` replica moves. Raises PreconditionFailed if one is running."""
+    for running in image.running():
+        if running.kind is OperationKind.BALANCE:
+            raise PreconditionFailed(f"operation {running.id} is already balancing the cluster")
+    return [_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
+
+
+def cancel(image: MetadataImage, operation: int) -> list[Event]:
+    """Cancel an operation. Raises UnknownOperation, or PreconditionFailed if it has ended or cannot be cancelled."""
+    known = image.operations.get(operation)
+    if known is None:
+        raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+    if known.is_over:
+        is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
+        back = f". {_return_to_service_hint(known.node)}" if is_drained else ""
+        raise PreconditionFailed(
+            f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
+        )
+    if known.kind is OperationKind.REMOVE_NODE:
+        raise PreconditionFailed(
+            f"node {known.node} is removed already, so operation {operation} can no longer be cancelled",
+            field="operation_id",
+        )
+    return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
+
+
+# -- progress and end ----------------------------------------------------------------------------------------------
+
+
+def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
+    """Return the events that start a cluster operation's next replica moves, up to ``MOVES_AT_ONCE`` in progress."""
+    room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
+    return list(islice(moves_to_begin(image, operation), max(0, room)))
+
+
+def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
+    """Yield the replica moves that a node drain or repair has not started yet.
+
+    Each choice of a target counts the moves before it. A partition that no live node can take is skipped, so it does
+    not delay the others.
+    """
+    is_repair, target_nodes = operation.kind is OperationKind.REPAIR_NODE, _target_nodes(image, operation.node)
+    target_hosts = {host_of(image, target) for target in target_nodes}
+    nodes = [Candidate(one.id, one.rack, one.id.node not in target_nodes, one.parent) for one in image.nodes.values()]
+    held: dict[NodeId, Load] = {}
+    for _, partition in left(image, operation):
+        if partition.move is not None:
+            continue
+        source = next(replica for replica in partition.replicas if _must_move(image, operation, replica))
+        if not (is_repair or _can_move(image, partition, source, target_hosts)):
+            continue
+        if is_repair:
+            known = image.nodes.get(operation.node)
+            target = None if known is None else known.id
+        else:
+            held = held or dict(image.loads)
+            kept = [replica.node for replica in partition.replicas if replica != source]
+            target = substitute(nodes, kept, held)
+            if target is not None:
+                held[target.node] = Load(held.get(target.node, Load()).replicas + 1)
+        if target is not None:
+            yield MoveBegun(operation.id, partition.group, source, target)
+
+
+def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Return the partitions that a drain, repair or replica move still has to move a replica of, sorted by Raft group.
+
+    They include partitions with a replica that another operation is moving to the node that this operation empties.
+    That replica is moved again after it has arrived.
+    """
+    if operation.kind is OperationKind.MOVE_REPLICA:
+        found = image.partition(operation.group)
+        moving = found is not None and found[1].move is not None and found[1].move.operation == operation.id
+        return [found] if found is not None and moving else []
+    if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
+        return []
+    return _held(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
+
+
+def moved(image: MetadataImage, group: GroupId) -> list[Event]:
+    """Mark a partition's replica move as finished, once its Raft configuration includes the new replica."""
+    found = image.partition(group)
+    return [] if found is None or found[1].move is None else [AssignmentChanged(group, found[1].replicas_after)]
+
+
+def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
+    """Mark a partition's replica move as rolled back, once its Raft configuration is the same as before the move."""
+    found = image.partition(group)
+    return [] if found is None or found[1].move is None else [MoveAbandoned(group)]
+
+
+def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
+    """Return a message for the user about a cancelled cluster operation: how many replicas it had moved, and which
+    command continues or reverts it. The message is empty if the operation needs no explanation.
+    """
+    node, moves, there = operation.node, operation.moves, len(left(image, operation))
+    gone = max(0, moves - there)
+    if operation.kind is OperationKind.REPAIR_NODE:
+        return f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' repairs the rest"
+    if operation.kind is OperationKind.BALANCE:
+        return "replicas that have moved stay where they are; 'raftmq cluster balance' moves the rest"
+    if operation.kind is not OperationKind.DRAIN_NODE:
+        return ""
+    again = f"node {node} is back in service, and gets new topics"
+    if not gone:
+        return f"nothing has moved: {again}"
+    return (
+        f"{gone} of {moves} replicas have moved to other nodes and stay there, {there} stay on node {node}: {again}. "
+        "'raftmq cluster balance' moves replicas back to it"
+    )
+
+
+def done_at(image: MetadataImage, operation: OperationRecord) -> str:
+    """Return a hint for the user on what to run after a finished operation, or "" if none is needed.
+
+    The hint names the command that reverts a drain, or that moves replicas to an empty node.
+    """
+    node = operation.node
+    if operation.kind is OperationKind.DRAIN_NODE:
+        return _return_to_service_hint(node)
+    is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
+    if operation.kind is OperationKind.ADD_NODE and is_empty:
+        return f"node {node} gets new topics, but has no replicas yet: 'raftmq cluster balance' moves replicas to it"
+    return ""
+
+
+def _return_to_service_hint(node: NodeId) -> str:
+    return f"'raftmq cluster add-node {node}' returns the node to service; 'raftmq cluster balance' then refills it"
+
+
+def ended(
+    image: MetadataImage, operation: int, wall_ms: int, *, is_cancelled: bool = False, reason: str = ""
+) -> list[Event]:
+    known = image.operations.get(operation)
+    if known is None or known.is_over:
+        return []
+    return [OperationEnded(operation, is_cancelled, reason, wall_ms)]
+
+
+# -- helpers -------------------------------------------------------------------------------------------------------
+
+
+def _started(
+    image: MetadataImage,
+    kind: OperationKind,
+    node: NodeId,
+    wall_ms: int,
+    replica: ReplicaId | None,
+    *,
+    group: GroupId = _NO_GROUP,
+    to_node: NodeId = _NO_NODE,
+    peer: tuple[str, int] = ("", 0),
+    moves: int = 0,
+) -> OperationStarted:
+    return OperationStarted(
+        image.next_operation_id, kind, node, replica, group, to_node, peer[0], peer[1], moves, wall_ms
+    )
+
+
+def _numbered(operations: Iterable[OperationStarted]) -> list[Event]:
+    """Give consecutive ids to cluster operations that start together, which would otherwise all have the same id."""
+    return [replace(started, operation=started.operation + position) for position, started in enumerate(operations)]
+
+
+def check_address(peer_host: str, peer_port: int) -> None:
+    """Raise InvalidArgument if no node can have this address."""
+    check_host(peer_host, "peer_host")
+    if not 1 <= peer_port <= _PORT_MAX:
+        raise InvalidArgument(f"must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
+
+
+def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
+    known = image.nodes.get(node)
+    if known is None:
+        nodes = ", ".join(map(str, sorted(image.nodes)))
+        raise UnknownNode(f"there is no node {node}: the cluster has nodes {nodes}", field=field)
+    return known
+
+
+def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
+    if not name:
+        raise InvalidArgument("a topic name is required", field="topic")
+    topic = image.topics.get(name)
+    if topic is None:
+        raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field="topic")
+    if number >= len(topic.partitions):
+        raise UnknownPartition(
+            f"topic {name} has partitions 0 to {len(topic.partitions) - 1}, not {number}", field="partition"
+        )
+    return topic, topic.partitions[number]
+
+
+def _held(
+    image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
+) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Return the partitions that have a replica for which the predicate `which` is true, sorted by Raft group id.
+
+    With `is_coming_too`, replicas that a move is adding count as well.
+    """
+    return [
+        (topic, partition)
+        for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group)
+        if any(which(item) for item in partition.replicas + (partition.replicas_after if is_coming_too else ()))
+    ]
+
+
+def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
+    if operation.kind is OperationKind.DRAIN_NODE:
+        return _covers(image, operation.node, replica)
+    known = image.nodes.get(operation.node)
+    return replica.node == operation.node and (known is None or replica != known.id)
+
+
+def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
+    """Return whether a replica is on `node`, or on a node that runs as an additional process on that node's host."""
+    return node in (replica.node, host_of(image, replica.node))
+
+
+def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Return the partitions that lost a replica when a node's disk was replaced by the new `disk`."""
+    return _held(image, lambda replica: replica.node == disk.node and replica != disk)
+
+
+def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
+    """Return the nodes that may receive the replicas of the node `leaving`."""
+    live = frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving))
+    return live - {known.id.node for known in with_processes(image, leaving)}
+
+
+def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
+    """Return whether any of `target_hosts` can take the partition's replica from `source`.
+
+    This is cheaper than calling ``substitute``, which matters because a node may hold thousands of replicas that no
+    other node can take.
+    """
+    return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
+
+
+def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
+    for running in image.running():
+        overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
+        if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
+            raise PreconditionFailed(
+                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}: wait "
+                "until it has ended",
+                field="node_id",
+            )
+
+
+def _check_enough_nodes_remain(image: MetadataImage, node: NodeId) -> None:
+    hosts = [known for known in image.nodes.values() if not known.parent]
+    staying = [known for known in hosts if not known.leaving and known.id.node != node]
+    least = min(VOTERS_LEAST, len(hosts))
+    if len(staying) < least:
+        raise PreconditionFailed(
+            f"only {len(staying)} nodes would remain, but the controller quorum needs {least}: add a node first",
+            field="node_id",
+        )
+
+
+def _check_move_quorum(
+    topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str
+) -> None:
+    """Check that a replica can be moved away from `source`: a change of the Raft configuration needs a quorum of the
+    old configuration and a quorum of the new one. Raises NotEnoughReplicas."""
+    replicas = len(partition.replicas)
+    now = set(in_sync.get(partition.group, ()))
+    if now and len(taken(partition.replicas)) < replicas:
+        return  # recovered without a majority, and has a leader: its missing replicas must not prevent their repair
+    where = f"partition {partition.partition} of {topic.name}"
+    if len(now) < majority(replicas):
+        raise NotEnoughReplicas(
+            f"{where} has {len(now)} of {replicas} replicas in sync, but moving a replica requires "
+            f"{majority(replicas)}",
+            field=field,
+        )
+    after = len(now - {source}) + 1
+    needed = max(majority(replicas), topic.settings.min_in_sync_replicas)
+    if after < needed:
+        raise NotEnoughReplicas(
+            f"{where} would be left with {after} replicas in sync, and needs {needed}: wait for the others to catch up",
+            field=field,
+        )
+
+
+def _nodes(partition: PartitionRecord) -> str:
+    return ", ".join(str(replica.node) for replica in partition.replicas)
+
+
+def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
+    """Return whether a replica's disk was declared permanently lost, while its node is still a cluster member.
+
+    This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
+    """
+    return replica in image.removed and replica.node in image.nodes
+
+
+def give_up(
+    image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
+) -> list[Event]:
+    """Return the events that remove permanently lost `disks` from the cluster during disaster recovery.
+
+    `left` has the groups that lost their majority, each with its surviving replicas. Returns no events if the metadata
+    already has all these changes.
+    """
+    decided: list[Event] = []
+
+    def add(events: Iterable[Event]) -> None:
+        nonlocal image
+        for event in events:
+            image = image.replay(event)
+            decided.append(event)
+
+    add([OperationCancelled(running.id) for running in image.running() if _depends_on_lost_disks(running, disks, left)])
+    for disk in sorted(disks):
+        known = image.nodes.get(disk.node)
+        if known is not None and known.id == disk:
+            add(_vacated(image, known, wall_ms))
+    for group, members in sorted(left.items()):
+        found = image.partition(group)
+        add([] if found is None else _reassigned(image, found[1], frozenset(members)))
+    return decided
+
+
+def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
+    """Return whether the operation can never finish because it depends on disks that were declared lost."""
+    if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
+        return False
+    nodes = {disk.node for disk in disks}
+    is_moved = operation.kind is OperationKind.MOVE_REPLICA and operation.group in left
+    return is_moved or operation.node in nodes or operation.to_node in nodes
+
+
+def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
+    """Return the event that reassigns a partition after disk loss. The surviving replicas (`left`) stay, and each lost
+    one becomes a placeholder without a disk.
+
+    This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
+    not.
+    """
+    has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
+    before = partition.replicas_after if has_moved else partition.replicas
+    if not left.intersection(before):  # no replica is left: the partition restarts on other disks
+        hosts = {host_of(image, replica.node) for replica in left}
+        elsewhere = (replica for replica in before if host_of(image, replica.node) not in hosts)
+        before = (*sorted(left), *elsewhere)[: len(before)]
+    after = tuple(replica if replica in left else ReplicaId(replica.node, VACANT) for replica in before)
+    return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
+
+
+def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Event]:
+    node, peer = known.id.node, (known.peer_host, known.peer_port)
+    removed = _started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)
+    why = f"the disk was declared lost: 'raftmq cluster repair-node {node}' rebuilds the replicas on a new disk"
+    vacant = NodeRegistered(
+        ReplicaId(node, VACANT), BootCount(0), known.host, known.client_port, *peer, known.http_port, known.rack,
+        known.max_cluster_version, parent=known.parent,
+    )  # fmt: skip
+    return [removed, OperationEnded(removed.operation, False, why, wall_ms), vacant, NodeFenced(node)]

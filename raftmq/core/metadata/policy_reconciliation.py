@@ -1,0 +1,114 @@
+"""Decides the events that bring queues and exchanges in line with the policies.
+
+Only the controller leader matches patterns against durable queues and exchanges, and it writes the complete result to
+the log. Replay therefore stays cheap, and does not depend on how a release matches or merges. The code that delivers
+messages reads a queue group's `settings` as usual, so a policy holds for every protocol.
+
+A new or changed queue gets its policy in the same log entry (`following`), so it never runs without it. After a policy
+has changed, ``controller.policy_rollout`` updates the existing ones in batches.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
+from raftmq.core.metadata import policy_definitions as definitions
+from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
+from raftmq.core.metadata.cross_protocol_queues import AMQP, PROTOCOL_GROUPS, keeps_topic
+from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicAltered
+from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, ExchangeRelabelled
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.policies import matching
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
+
+
+def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
+    """Return the name that clients use for a topic or an exchange, and its arguments if an AMQP client declared it.
+
+    Users can write any label. A name that does not map to `key` is ignored, so that a client cannot choose another
+    policy.
+    """
+    try:
+        declared = json.loads(label)
+        name, arguments = declared["name"], declared.get("arguments", {})
+        if isinstance(name, str) and isinstance(arguments, dict) and sibling_name(key, name) == key:
+            return name, arguments
+    except (ValueError, LookupError, TypeError, RecursionError):
+        pass
+    return local_name(key), None
+
+
+def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy | None:
+    """Return the policies that should apply to a topic's queue groups, or None if none do. A topic without queue groups
+    is not a queue, and gets no policy.
+
+    ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes. A mirrored topic gets no
+    policy until it is promoted, because a policy could remove messages that the source still holds.
+    """
+    groups, prefix = image.queue_groups_of(topic.topic_id), prefix_of(topic.name)
+    if not groups or topic.mirror_source or prefix not in image.ranked_policies:
+        return None
+    name, arguments = _declaration(topic.name, topic.settings.amqp_settings)
+    kind = definitions.QUORUM if arguments is None else definitions.queue_type(arguments)
+    if (policy := matching(image, prefix, name, kind)) is None:
+        return None
+    unused_ms = definitions.decode(policy.definition).get(definitions.EXPIRES)
+    if unused_ms and groups[0].name in PROTOCOL_GROUPS and not keeps_topic(image, topic, groups[0].name):
+        return replace(policy, unused_ms=unused_ms)
+    return policy
+
+
+def _policy_of_exchange(image: MetadataImage, exchange: ExchangeRecord) -> AppliedPolicy | None:
+    name, arguments = _declaration(exchange.name, exchange.label)
+    if (policy := matching(image, prefix_of(exchange.name), name, definitions.EXCHANGE)) is None:
+        return None
+    if exchange.alternate or definitions.ALTERNATE_EXCHANGE in (arguments or ()):
+        return policy
+    alternate = definitions.decode(policy.definition).get(definitions.ALTERNATE_EXCHANGE, "")
+    return replace(policy, alternate=sibling_name(exchange.name, alternate))
+
+
+def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterable[str] = ()) -> list[Event]:
+    """Return the events that bring these topics and exchanges in line with the current policies. Names that do not
+    exist are skipped.
+    """
+    events: list[Event] = []
+    for topic in filter(None, map(image.topics.get, topics)):
+        if (policy := policy_of_topic(image, topic)) != topic.policy:
+            events.append(PolicyApplied(topic.topic_id, "", policy))
+        for group in image.queue_groups_of(topic.topic_id):
+            settings = group.own_settings
+            if policy is not None:
+                arguments = _declaration(topic.name, topic.settings.amqp_settings)[1] if group.name == AMQP else None
+                definition = definitions.decode(policy.definition)
+                settings = definitions.effective_settings(topic.name, settings, definition, arguments)
+            if settings != group.settings:
+                events.append(QueueGroupOverridden(group.id, settings))
+    return events + [
+        PolicyApplied(0, exchange.name, policy)
+        for exchange in filter(None, map(image.exchanges.get, exchanges))
+        if (policy := _policy_of_exchange(image, exchange)) != exchange.policy
+    ]
+
+
+def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:
+    """Return the events that apply the matching policies to the queues and exchanges that a metadata change creates or
+    alters. `decided` has the events of that change, and `before` and `after` are the metadata around it. The result
+    belongs in the same log entry as `decided`.
+    """
+    if not after.policies:
+        return []
+    topic_ids: dict[int, None] = {}
+    exchanges: dict[str, None] = {}
+    for event in decided:
+        if isinstance(event, MirrorSourceSet | QueueGroupSet | TopicAltered):
+            topic_ids[event.topic_id] = None
+        elif isinstance(event, QueueGroupDeleted) and event.id in before.queue_groups:
+            topic_ids[before.queue_groups[event.id].topic_id] = None
+        elif isinstance(event, ExchangeDeclared | ExchangeRelabelled):
+            exchanges[event.name] = None
+    return updates(after, (after.topic_names.get(topic_id, "") for topic_id in topic_ids), exchanges)

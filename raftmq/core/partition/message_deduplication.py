@@ -1,0 +1,365 @@
+"""Deduplication by message id, for clients that have no producer id.
+
+A stateless client, such as a shell command or a serverless function, gives its batch an id of its choice. While the id
+is in the window, a resent batch is a duplicate, and the response gives the position of the original. The window is
+bounded by count and by age::
+
+    ids        | a | b | c | d | e | f | g |        the newest at the right, numbered in this order
+    by count           `--- newest `count` ---'
+    by age         `-- of the last `age_ms` --'     both must hold: here c to g are remembered
+
+Age is measured in *log ticks*, the milliseconds during which the partition had a leader, so a time without a leader
+cannot make a retry too late. The window itself is set through the log (``commands.WindowCommand``), so all replicas
+agree on it at every entry.
+
+As with producer sequences, the leader decides when it proposes a batch, using the applied table and its own uncommitted
+batches. Every replica asserts the same decision when it applies the batch.
+
+A batch may instead have an id for each record (``records.deduplication_ids``). Each of these is remembered in the same
+window, as a batch of one record. Their content is not compared: the first record with an id wins, and later ones are
+left out.
+
+A purge can make the partition forget the ids of the records before an offset, so that they may be sent again. Only that
+offset is stored, and the entries leave the window as usual. The ids of whole batches are not affected. The offset only
+grows, and the leader uses its applied value, so an id that is new to the leader is also new to every replica that
+applies the batch. A batch that arrives while the purge is in flight is decided as if it had come first.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.common.protobuf_conversion import from_message
+from raftmq.core.partition.producer_state import (
+    APPEND,
+    Decision,
+    Duplicate,
+    LogPosition,
+    ProducerOverlay,
+    ProducerState,
+    ProducerTable,
+    SentBatch,
+)
+from raftmq.errors import InvalidArgument
+from raftmq.internal.v1 import storage_pb2
+
+
+@frozen
+class Window:
+    """The deduplication window, which limits how many message ids are remembered and for how long."""
+
+    count: int
+    """Only this many of the newest ids are remembered."""
+    age_ms: int
+    """An id is remembered for at most this many milliseconds of log ticks."""
+
+
+DEFAULT_WINDOW = Window(10_000, 10 * 60 * 1000)
+"""The window until the log sets another. Never change it: replicas of different versions must decide alike."""
+
+
+@frozen
+class NamedBatch:
+    """What the partition remembers about a batch with a message id."""
+
+    number: int
+    """The sequence number of the id, which counts the ids that the partition remembered before it."""
+    message_id: str
+    count: int
+    crc: int
+    base_offset: Offset
+    log_index: LogIndex
+    term: Term
+    wall_ms: WallMs
+    log_tick: int
+
+    @classmethod
+    def of(cls, number: int, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+        return cls(
+            number,
+            batch.message_id,
+            batch.count,
+            batch.crc,
+            placement.base_offset,
+            placement.index,
+            placement.term,
+            placement.wall_ms,
+            placement.log_tick,
+        )
+
+    @classmethod
+    def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """Create a deduplication entry for each per-record id of a batch, with sequence numbers starting at
+        `number`.
+        """
+        first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
+        return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
+
+    def encode(self) -> bytes:
+        """Serialise the batch as a MessageIdRow, whose key is `number`."""
+        return storage_pb2.MessageIdRow(
+            message_id=self.message_id,
+            count=self.count,
+            crc32c=self.crc,
+            base_offset=self.base_offset,
+            log_index=self.log_index,
+            term=self.term,
+            wall_ms=self.wall_ms,
+            log_tick=self.log_tick,
+        ).SerializeToString()
+
+    @classmethod
+    def decode(cls, number: int, row: bytes) -> NamedBatch:
+        message = storage_pb2.MessageIdRow.FromString(row)
+        return from_message(cls, message, number=number, crc=message.crc32c)
+
+
+def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
+    """Return the earlier batch `known` after verifying that `batch`, which reuses its message id, is a retry of it.
+
+    Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
+    """
+    if (known.count, known.crc) != (batch.count, batch.crc):
+        raise InvalidArgument(
+            f"message id {batch.message_id!r} was already used for a different batch: that one had {known.count} "
+            f"records with CRC-32C {known.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
+            field="message_id",
+        )
+    return known
+
+
+class MessageIdTable:
+    """The message ids that a partition remembers, as of the last applied entry."""
+
+    def __init__(
+        self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = (), purged_below: int = 0
+    ) -> None:
+        self.window = window
+        self.purged_below = purged_below
+        """The ids of single records before this offset no longer count."""
+        self.total = total
+        """The number of ids ever remembered, which is also the number that the next one gets."""
+        self._order = deque(sorted(batches, key=lambda batch: batch.number))
+        """The batches in order of number, and so of log tick. A dict would be slow here, because it finds its first
+        item only after skipping all deleted ones.
+        """
+        self._batches = {batch.message_id: batch for batch in self._order}
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[NamedBatch]:
+        """Iterate over the remembered batches, oldest first."""
+        return iter(self._order)
+
+    def get(self, message_id: str) -> NamedBatch | None:
+        """Return the batch with this id. The caller must check whether it is still in the window."""
+        return self._batches.get(message_id)
+
+    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+        """Return the earlier batch that `batch` duplicates by message id, or None if the deduplication window has none
+        at the time `log_tick`.
+
+        Raises InvalidArgument if the two batches differ.
+        """
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """Return the first batch with this message id, or None if there is none in the deduplication window at
+        `log_tick`.
+        """
+        known = self._batches.get(message_id)
+        return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
+
+    def is_purged(self, batch: NamedBatch) -> bool:
+        """Return whether this deduplication entry belongs to a single record that was purged from its queue, so that
+        its id may be used again.
+        """
+        return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
+
+    def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+        """Remember the id of a new batch that was appended."""
+        return self._add(NamedBatch.of(self.total, batch, placement))
+
+    def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """Remember the ids of new records that were appended."""
+        return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
+
+    def _add(self, named: NamedBatch) -> NamedBatch:
+        replaced = self._batches.get(named.message_id)
+        assert replaced is None or self.is_purged(replaced), "what no longer counts is forgotten first"
+        self._batches[named.message_id] = named
+        self._order.append(named)
+        self.total += 1
+        return named
+
+    def forget(self, log_tick: int) -> list[NamedBatch]:
+        """Forget and return the batches that are outside the window at `log_tick`."""
+        gone: list[NamedBatch] = []
+        while self._order and not self._counts(self._order[0], log_tick):
+            gone.append(batch := self._order.popleft())
+            if self._batches[batch.message_id] is batch:  # otherwise the id was purged, and is in use again
+                del self._batches[batch.message_id]
+        return gone
+
+    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+        window = self.window
+        return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
+
+
+class MessageIdOverlay:
+    """The leader's view of the message ids to deduplicate: the applied `table`, plus the ids and window changes that
+    the leader has proposed in its term but not applied yet.
+
+    Decisions come out as if everything had been applied. The caller's contract is that of
+    ``producer_state.ProducerOverlay``.
+    """
+
+    def __init__(self, table: MessageIdTable) -> None:
+        self._table = table
+        self._batches: dict[str, NamedBatch] = {}
+        self._noted: deque[tuple[LogIndex, NamedBatch | Window]] = deque()
+        self._window: Window | None = None
+        """The most recently proposed window."""
+        self._next = 0
+        """The number that follows the most recently proposed id."""
+        self._floor = 0
+        """Ids with a lower number expired under an earlier window, and stay forgotten."""
+
+    def __len__(self) -> int:
+        """Return the number of batches and windows that are proposed but not yet applied."""
+        return len(self._noted)
+
+    @property
+    def window(self) -> Window:
+        """The window that applies once everything proposed is applied."""
+        return self._table.window if self._window is None else self._window
+
+    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+        """Return the applied or proposed batch that `batch` duplicates by message id, or None if there is none. Raises
+        InvalidArgument if the two batches have different content.
+
+        `log_tick` is that of the entry that will carry the batch.
+        """
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """Return the first applied or proposed batch with this message id, or None if the deduplication window has none
+        at the time `log_tick`.
+        """
+        known = self._batches.get(message_id) or self._table.get(message_id)
+        is_known = known is not None and self._counts(known, log_tick) and not self._table.is_purged(known)
+        return known if is_known else None
+
+    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+        """Remember the message id of a newly proposed batch and its log position, so that a retry is recognized."""
+        self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        """Remember the per-record ids of a newly proposed batch and its log position, so that a retry is recognized."""
+        self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
+
+    def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
+        self._note(index, *named)
+        self._batches.update((one.message_id, one) for one in named)
+        self._next = named[-1].number + 1
+
+    def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
+        """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
+        for batch in (*self._table, *self._batches.values()):
+            if not self._counts(batch, log_tick):
+                self._floor = max(self._floor, batch.number + 1)
+        self._window = window
+        self._note(index, window)
+
+    def applied(self, index: LogIndex) -> None:
+        """Drop the pending proposals up to log index `index`, because the message id table now includes them."""
+        while self._noted and self._noted[0][0] <= index:
+            _, noted = self._noted.popleft()
+            if isinstance(noted, NamedBatch) and self._batches.get(noted.message_id) is noted:
+                del self._batches[noted.message_id]
+
+    @property
+    def _total(self) -> int:
+        return max(self._table.total, self._next)
+
+    def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
+        assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
+        self._noted.extend((index, one) for one in noted)
+
+    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+        window = self.window
+        first = max(self._floor, self._total - window.count)
+        return batch.number >= first and log_tick - batch.log_tick < window.age_ms
+
+
+class Overlay:
+    """A leader's deduplication state for producers and message ids, including entries that are not applied yet.
+
+    It has the same contract as ``ProducerOverlay``.
+    """
+
+    def __init__(self, producers: ProducerTable, message_ids: MessageIdTable) -> None:
+        self._producers = ProducerOverlay(producers)
+        self._message_ids = MessageIdOverlay(message_ids)
+
+    @property
+    def window(self) -> Window:
+        """How long message ids will be remembered once everything proposed is applied."""
+        return self._message_ids.window
+
+    def decide(self, batch: SentBatch, log_tick: int) -> Decision:
+        """Decide whether `batch` is new or a duplicate, by its message id or producer sequence. Raises FencedProducer,
+        OutOfOrderSequence, UnknownProducer, InvalidArgument or NotReady if it must be rejected.
+        """
+        if batch.message_id:
+            original = self._message_ids.find(batch, log_tick)
+            if original is not None:
+                return Duplicate(original)
+            if not batch.transaction:
+                return APPEND
+        return self._producers.decide(batch, log_tick)
+
+    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+        if batch.message_id:
+            self._message_ids.note(batch, placement)
+        self._producers.note(batch, placement)
+
+    def originals(self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()) -> list[NamedBatch | None]:
+        """Return, for each record id, the earlier record that it duplicates at `log_tick`, or None if it is new.
+
+        If an id is not found, the record's former id is looked up.
+        """
+        original = self._message_ids.original
+        return [
+            original(record_id, log_tick) or (original(former_ids[position], log_tick) if former_ids else None)
+            for position, record_id in enumerate(ids)
+        ]
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        self._message_ids.note_records(ids, placement)
+
+    def producer(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
+        """Return a producer's state as it will be once all proposed entries are applied, or None if it is unknown."""
+        return self._producers.get(producer_id, log_tick)
+
+    def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+        """Record that the proposed entry `index` opens a producer's transaction by acknowledging queue
+        messages in it.
+        """
+        self._producers.note_joined(producer_id, epoch, index, log_tick)
+
+    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
+        self._producers.note_end(producer_id, epoch, index, log_tick, number)
+
+    def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
+        self._message_ids.note_window(window, index, log_tick)
+
+    def applied(self, index: LogIndex) -> None:
+        self._producers.applied(index)
+        self._message_ids.applied(index)

@@ -1,0 +1,356 @@
+"""The in-memory indexes of a queue group. They follow from its stored state and the time, and are rebuilt at start.
+
+Records are delivered by highest priority, then round-robin across lanes, then by lowest offset. Lanes are served in the
+order of their hashes, starting after the one served last and wrapping around. So the next record depends only on the
+set of ready records and one cursor, and a new lane gets no more than its turn. Records of priority 0 in a group without
+lanes, the usual case, are stored only in ``Dispatch.ready``.
+
+Most keys and lanes have a single offset, which is stored without a list. A list of a million offsets can lose and
+regain any of them without moving the others.
+
+Each page of records has its own heap of due times, which is dropped with the page. With a single heap, one remaining
+record would keep alive the times of all records that were closed before they were due.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from heapq import heappop, heappush
+from itertools import islice
+from typing import NamedTuple
+
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Records
+
+# -- records of one key or lane ----------------------------------------------------------------------------------------
+
+
+COMPACT = 64
+"""A list frees the slots of removed offsets once there are this many, and at least as many as live ones."""
+
+
+class Line:
+    """A sorted list of offsets that removes one cheaply, by marking its slot instead of shifting the others. It is
+    created with at least two offsets.
+    """
+
+    __slots__ = ("_entries", "_first", "_gone")
+
+    def __init__(self, *offsets: int) -> None:
+        self._entries = array("Q", [2 * offset for offset in sorted(offsets)])
+        """Each entry is twice an offset, plus one if the offset was removed, so that it keeps its slot."""
+        self._first = 0
+        """The position of the lowest offset. Earlier slots are unused."""
+        self._gone = 0
+        """The number of removed offsets after that position."""
+
+    def __len__(self) -> int:
+        return len(self._entries) - self._first - self._gone
+
+    @property
+    def lowest(self) -> int:
+        return self._entries[self._first] // 2
+
+    def __iter__(self) -> Iterator[int]:
+        entries = self._entries
+        return (entries[at] // 2 for at in range(self._first, len(entries)) if not entries[at] & 1)
+
+    def add(self, offset: int) -> None:
+        entries, entry = self._entries, 2 * offset
+        if entry > entries[-1]:
+            entries.append(entry)
+            return
+        at = bisect_left(entries, entry, self._first)
+        if entries[at] == entry + 1:
+            entries[at] = entry
+            self._gone -= 1
+            return
+        # A requeued offset is usually near the front, so shift the entries before it, not those after it.
+        if not self._first:
+            self._first = 1 + len(entries) // 8
+            entries[0:0] = array("Q", bytes(8 * self._first))
+            at += self._first
+        entries[self._first - 1 : at - 1] = entries[self._first : at]
+        entries[at - 1] = entry
+        self._first -= 1
+
+    def remove(self, offset: int) -> bool:
+        """Remove an offset, and return whether any are left."""
+        entries, first = self._entries, self._first
+        if entries[first] == 2 * offset:
+            first += 1
+            while self._gone and entries[first] & 1:
+                first += 1
+                self._gone -= 1
+            self._first = first
+        else:
+            at = bisect_left(entries, 2 * offset, first, len(entries) - 1)
+            assert entries[at] == 2 * offset, f"offset {offset} is not in its line"
+            entries[at] += 1
+            self._gone += 1
+        gone = first + self._gone
+        left = len(entries) - gone
+        if COMPACT <= gone >= left:
+            self._entries = array("Q", [entry for entry in entries[first:] if not entry & 1])
+            self._first = self._gone = 0
+        return left > 0
+
+
+class OffsetsByHash:
+    """Sorted offsets, grouped by a hash. A hash without offsets takes no memory."""
+
+    def __init__(self) -> None:
+        self._lines: dict[int, int | Line] = {}
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._lines
+
+    def head(self, number: int) -> int | None:
+        line = self._lines.get(number)
+        return line.lowest if isinstance(line, Line) else line
+
+    def add(self, number: int, offset: int) -> None:
+        """Add `offset` to the group of the hash `number`, which must not contain it yet."""
+        line = self._lines.get(number)
+        if line is None:
+            self._lines[number] = offset
+        elif isinstance(line, Line):
+            line.add(offset)
+        else:
+            self._lines[number] = Line(line, offset)
+
+    def remove(self, number: int, offset: int) -> None:
+        """Remove `offset` from the group of the hash `number`, which must contain it."""
+        line = self._lines[number]
+        if isinstance(line, Line):
+            if not line.remove(offset):
+                del self._lines[number]
+        else:
+            assert line == offset, f"offset {offset} is not in its line"
+            del self._lines[number]
+
+
+class KeyQueues(OffsetsByHash):
+    """The unfinished records of each key, in offset order, for a queue group that delivers in order per key.
+
+    Parked records are left out, because their key continues without them. Only the first record of a key may be
+    delivered, and only while no other record of that key is leased, unless the group has ``early_key_retries``.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.leased: dict[int, int] = {}
+        """How many records of a key are leased: more than one only if they were leased before the group was ordered."""
+
+    def behind_head(self, key: int) -> Iterator[int]:
+        """Iterate over all records of a key except the first, in ascending order."""
+        line = self._lines.get(key)
+        return islice(line, 1, None) if isinstance(line, Line) else iter(())
+
+    def lease(self, key: int) -> None:
+        self.leased[key] = self.leased.get(key, 0) + 1
+
+    def give_back(self, key: int) -> None:
+        """Decrement the key's count of records in flight, after one was settled or its lease ended."""
+        left = self.leased[key] - 1
+        if left:
+            self.leased[key] = left
+        else:
+            del self.leased[key]
+
+
+# -- ready records -----------------------------------------------------------------------------------------------------
+
+
+class _Lanes(OffsetsByHash):
+    """The ready records of one priority, split into lanes by their fairness key and delivered round-robin by lane."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._order: list[int] = []
+        """The lanes in ascending order. Some of them may have become empty."""
+
+    def add(self, number: int, offset: int) -> None:
+        if number not in self:
+            at = bisect_left(self._order, number)
+            if self._order[at : at + 1] != [number]:
+                self._order.insert(at, number)
+        super().add(number, offset)
+
+    def remove(self, number: int, offset: int) -> None:
+        super().remove(number, offset)
+        if len(self._order) > 2 * len(self) + COMPACT:
+            self._order = [lane for lane in self._order if lane in self]
+
+    def take(self, cursor: int) -> tuple[int, int]:
+        """Remove and return (lane, offset) of the next record in round-robin order over the fair-delivery lanes,
+        starting after the lane `cursor`. At least one record must be ready.
+        """
+        at = bisect_right(self._order, cursor)
+        while True:
+            lane = self._order[at if at < len(self._order) else 0]
+            offset = self.head(lane)
+            if offset is not None:
+                self.remove(lane, offset)
+                return lane, offset
+            at = at + 1 if at < len(self._order) else 1
+
+
+class Dispatch:
+    """The records of a queue group that are ready for delivery, and the order in which to deliver them."""
+
+    def __init__(self, is_fair: bool, cursor: int = 0) -> None:
+        self.is_fair = is_fair
+        self.cursor = cursor
+        """The lane that was served last."""
+        self.ready = OffsetSet()
+        self._lanes: dict[int, _Lanes] = {}
+        """The lanes of each priority."""
+
+    @property
+    def has_lanes(self) -> bool:
+        """Whether some ready records may also be indexed by priority or by fair-delivery lane, and not only in
+        ``ready``.
+        """
+        return bool(self._lanes)
+
+    def add(self, offset: int, priority: int, lane: int) -> None:
+        self.ready.add(offset)
+        if self.is_fair or priority:
+            self._lanes.setdefault(priority, _Lanes()).add(lane if self.is_fair else 0, offset)
+
+    def discard(self, offset: int, priority: int, lane: int) -> bool:
+        """Remove a record from the ready set, and return whether it was there."""
+        was_ready = self.ready.discard(offset)
+        if was_ready and (self.is_fair or priority):
+            self._lanes[priority].remove(lane if self.is_fair else 0, offset)
+        return was_ready
+
+    def discard_sorted(self, offsets: Sequence[int], records: Records) -> None:
+        """Remove the ascending `offsets` from the ready set."""
+        if self._lanes:
+            for offset in offsets:
+                self.discard(offset, records.priorities[offset], records.lanes[offset])
+        else:
+            self.ready.discard_sorted(offsets)
+
+    def add_range(self, first: int, after: int) -> None:
+        """Mark the offsets in [first, after) as ready. The records must have no priority, and fair delivery must be
+        off.
+        """
+        assert not self.is_fair
+        self.ready.add_range(first, after)
+
+    def take(self, most: int) -> array[int]:
+        """Take out up to `most` records, in the order in which they are to be delivered."""
+        taken = array("Q")
+        for priority in sorted(self._lanes, reverse=True):
+            lanes = self._lanes[priority]
+            while lanes and len(taken) < most:
+                lane, offset = lanes.take(self.cursor)
+                if self.is_fair:
+                    self.cursor = lane
+                self.ready.discard(offset)
+                taken.append(offset)
+            if not lanes:
+                del self._lanes[priority]
+        if not self.is_fair and len(taken) < most:
+            taken.extend(self.ready.take_lowest(most - len(taken)))
+        return taken
+
+
+# -- times -------------------------------------------------------------------------------------------------------------
+
+
+class Moment(NamedTuple):
+    time: int
+    offset: int
+
+
+class Schedule:
+    """A timer queue of offsets, ordered by time and offset.
+
+    ``holds(offset, time)`` returns whether a timer is still valid. Timers that are not are skipped when they come up.
+    """
+
+    def __init__(self, holds: Callable[[int, int], bool]) -> None:
+        self.late: Moment | None = None
+        """The first timer that was due but did not fire in the last `pass_time`, or None if there was none."""
+        self._holds = holds
+        self._pages: dict[int, list[int]] = {}
+        """A heap of timers for each page. Each timer packs its time and its position in the page into one integer."""
+        self._first: list[Moment] = []
+        """A heap of the first timer of each page. It also contains outdated items."""
+
+    def add(self, time: int, offset: int) -> None:
+        page = self._pages.setdefault(offset >> SHIFT, [])
+        heappush(page, _packed(time, offset))
+        if page[0] == _packed(time, offset):
+            self._note_first(offset >> SHIFT)
+
+    def forget(self, page: int) -> None:
+        """Cancel the timers of all records in one page, which is a fixed-size range of offsets."""
+        self._pages.pop(page, None)
+
+    def next(self) -> Moment | None:
+        while self._first:
+            moment = self._first[0]
+            page = self._pages.get(moment.offset >> SHIFT)
+            if page and page[0] == _packed(*moment):
+                if self._holds(moment.offset, moment.time):
+                    return moment
+                self._pop()
+            else:
+                heappop(self._first)
+        return None
+
+    def next_time(self) -> int | None:
+        """Return when the next timer is due, or None if there is no timer. The time is in the past if an earlier
+        ``pass_time`` call reached its limit and left due timers unfired.
+        """
+        moment = self.late or self.next()
+        return None if moment is None else moment.time
+
+    def pass_time(self, now: int, most: int, happens: Callable[[int], object]) -> int:
+        """Fire up to `most` due timers by calling ``happens`` with each offset, and return how many fired."""
+        count = 0
+        while (moment := self.next()) is not None and moment.time <= now:
+            if count == most:
+                self.late = moment
+                return count
+            self._pop()
+            happens(moment.offset)
+            count += 1
+        self.late = None
+        return count
+
+    def has_come(self, time: int, offset: int, now: int) -> bool:
+        """Return whether the timer for this time and offset has fired."""
+        return time <= now and (self.late is None or (time, offset) < self.late)
+
+    def _pop(self) -> None:
+        number = heappop(self._first).offset >> SHIFT
+        heappop(self._pages[number])
+        if self._pages[number]:
+            self._note_first(number)
+        else:
+            del self._pages[number]
+
+    def _note_first(self, number: int) -> None:
+        """Record that the earliest timer in a page of offsets has changed."""
+        heappush(self._first, _unpacked(number, self._pages[number][0]))
+        if len(self._first) > 2 * len(self._pages) + WIDTH:
+            self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())
+
+
+def _packed(time: int, offset: int) -> int:
+    return time << SHIFT | offset & WIDTH - 1
+
+
+def _unpacked(page: int, packed: int) -> Moment:
+    return Moment(packed >> SHIFT, page << SHIFT | packed & WIDTH - 1)

@@ -1,0 +1,644 @@
+"""One queue group in one partition: the state of each of its records, and the moves from one state to the next.
+
+    enqueued ────> ready ──grant──> leased ──ack──> closed
+                   ^   ^              |  |
+       due ── delayed  └──release──── ┤  └──park, or too many failures──> parked ──redrive──> ready
+                ^                     |
+                └────────retry────────┘
+
+Every offset in [start, frontier) is in one ``RecordState``; it is *open* unless it is closed. The stored state consists
+of the open offsets, the leases, the parked records and the attributes of individual records. Which records are ready,
+waiting or delayed follows from those and from the time (``reindex``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum, IntEnum
+from heapq import merge
+from itertools import takewhile
+from typing import NamedTuple
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import LeaseId
+from raftmq.core.partition.queues.backlog_bytes import SizeTotals
+from raftmq.core.partition.queues.delivery_index import Dispatch, KeyQueues, Schedule
+from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
+from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
+from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
+from raftmq.core.partition.queues.record_state import (
+    SHIFT,
+    WIDTH,
+    HeldRecords,
+    Parked,
+    ParkedRecord,
+    ProcessedKeys,
+    Records,
+)
+from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
+
+
+class QueueCounter(IntEnum):
+    """The counters of a group. The values are positions in ``QueueGroupRow.counters``: never change or reuse one."""
+
+    DELIVERED = 0
+    ACKED = 1
+    RELEASED = 2
+    RETRIED = 3
+    LEASE_EXPIRED = 4
+    """Records whose lease ran out."""
+    PARKED = 5
+    REDRIVEN = 6
+    DROPPED = 7
+    """Records dropped after too many failures."""
+    EXPIRED = 8
+    """Records that expired before they were leased. They are closed, or parked with this reason."""
+    CANCELLED = 9
+    SKIPPED = 10
+    """Records trimmed from the log before they were leased."""
+    BREAKER_OPENED = 11
+    ROUTED = 12
+    """Records copied to the dead-letter topic."""
+    OVERFLOWED = 13
+    """Records closed or parked because the group exceeded its depth limit. Counted since cluster version 5."""
+    HIDDEN = 14
+    """Offsets without a message: transaction markers and aborted records. Counted since cluster version 10."""
+    PURGED = 15
+    """Records removed by a purge. Since cluster version 11."""
+
+
+class RecordState(Enum):
+    """The state of an enqueued record."""
+
+    READY = "ready"
+    WAITING = "waiting"
+    """The record waits for an earlier record of its key."""
+    DELAYED = "delayed"
+    """The record waits for its scheduled time, or for the back-off after a failure."""
+    LEASED = "leased"
+    PARKED = "parked"
+    """The record is not delivered again until it is redriven."""
+    CLOSED = "closed"
+    """Final: acknowledged, dropped, expired, cancelled, purged or skipped."""
+
+
+OPEN_STATES = tuple(state for state in RecordState if state is not RecordState.CLOSED)
+TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
+    RecordState.READY: (RecordState.LEASED, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.WAITING: (RecordState.READY, RecordState.DELAYED, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.DELAYED: (RecordState.READY, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.LEASED: (*OPEN_STATES, RecordState.CLOSED),
+    RecordState.PARKED: (RecordState.READY, RecordState.WAITING, RecordState.CLOSED),
+    RecordState.CLOSED: (),
+}
+"""The state changes that one op, or the passing of time, can cause. A ready or delayed record waits again when an
+earlier one of its key is redriven. A seek discards all states and restarts the group.
+"""
+
+
+class Now(NamedTuple):
+    """The timestamps of the log entry that is being applied, in milliseconds: the log's own elapsed time (`log_tick`)
+    and the Unix time (`wall_ms`).
+    """
+
+    log_tick: int
+    wall_ms: int
+
+
+class QueueGroup:
+    """The record states of one queue group, and the transitions between them.
+
+    ``command_handlers`` decides which transitions an op causes, and ``state_codec`` stores the group.
+    """
+
+    def __init__(self, settings: QueueSettings, start: int, held: HeldRecords) -> None:
+        self.settings = settings
+        self.start = start
+        """The offset at which the group started."""
+        self.frontier = start
+        """The next offset to be enqueued: the group knows all records before it."""
+        self.closed = 0
+        """The number of closed offsets in [start, frontier)."""
+        self.expired_below = 0
+        """Records before this offset have exceeded the group's time to live. Log timestamps never decrease, so one
+        offset covers any number of records. The leader, which can read the timestamps, raises it. Scheduled records are
+        exempt, and expire through `aging`.
+        """
+        self.next_lease = LeaseId(1)
+        self.counters = [0] * len(QueueCounter)
+        self.drain = TokenBucket()
+        self.breaker = Breaker()
+        self.open = StoredOffsetSet()
+        self.records = Records()
+        self.leases = Leases()
+        self.parked = Parked()
+        self.processed = ProcessedKeys()
+        self.held = held
+        self._totals = SizeTotals(self.records.sizes)
+        self._clear(lane_cursor=0)
+
+    def _clear(self, lane_cursor: int) -> None:
+        """Clear the in-memory indexes of the queue group, which ``reindex`` rebuilds."""
+        self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
+        self.waiting = OffsetSet()
+        self.delayed = OffsetSet()
+        self.keys = KeyQueues()
+        self.due_ticks = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at + 1)
+        self.due_walls = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at)
+        self.expiries = Schedule(lambda offset, at: offset in self.open and self.records.expires[offset] == at)
+        self.aging = Schedule(lambda offset, at: self.is_idle(offset) and self.scheduled_ms(offset) == at)
+        """The idle scheduled records before `expired_below`, by due time. Only sweeps advance it. A record is added
+        whenever it becomes idle, so the valid timers follow from the stored state."""
+
+    # -- what can be seen ------------------------------------------------------------------------------------------
+
+    @property
+    def floor(self) -> int:
+        """The offset below which every record is closed, which means acknowledged or otherwise finished."""
+        lowest = self.open.lowest()
+        return self.frontier if lowest is None else lowest
+
+    @property
+    def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
+        """The three timer queues: delayed deliveries by log time, delayed deliveries by wall-clock time, and message
+        expiry. Lease deadlines are tracked separately.
+        """
+        return self.due_ticks, self.due_walls, self.expiries
+
+    @property
+    def ready(self) -> int:
+        """The number of records that are ready for delivery, ignoring the delivery rate limit and the circuit
+        breaker.
+        """
+        return len(self.dispatch.ready)
+
+    @property
+    def is_ordered(self) -> bool:
+        return self.settings.ordering is Ordering.KEY
+
+    @property
+    def rate(self) -> Rate:
+        """The group's delivery rate limit (drain rate). It is meaningful only if one is configured."""
+        return Rate(self.settings.drain_per_s, self.settings.drain_parts)
+
+    @property
+    def breaker_until(self) -> int:
+        """The log time at which the circuit breaker's pause of deliveries ends or ended, or 0 if the breaker is closed.
+
+        Only a success closes it.
+        """
+        return self.breaker.until if self.settings.breaker_failures else 0
+
+    def offsets_in(self, state: RecordState, first: int = 0) -> Iterator[int]:
+        """Iterate over the offsets of the unfinished records in `state`, in ascending order from `first`."""
+        match state:
+            case RecordState.READY:
+                return self.dispatch.ready.offsets(first)
+            case RecordState.WAITING:
+                return self.waiting.offsets(first)
+            case RecordState.DELAYED:
+                return self.delayed.offsets(first)
+            case RecordState.PARKED:
+                return self.parked.offsets.offsets(first)
+            case RecordState.LEASED:
+                leased = (offset for _, lease in self.leases for offset in lease.open_offsets())
+                return iter(sorted(offset for offset in leased if offset >= first))
+            case RecordState.CLOSED:
+                raise ValueError(
+                    "finished (closed) messages cannot be listed, because the queue group tracks only unfinished ones"
+                )
+
+    def is_idle(self, offset: int) -> bool:
+        """Return whether the record awaits delivery: it is ready, behind an earlier record of its key, or delayed."""
+        return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
+
+    def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
+        """Iterate in ascending order over the offsets in [first, below) that are ready for delivery or wait behind an
+        earlier record of their key. Delayed records are included if `delayed` is set.
+        """
+        places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
+        return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
+
+    def scheduled_ms(self, offset: int) -> int:
+        """Return the scheduled delivery time of a record, from which its time to live is measured, or 0 if that is
+        measured from the append time.
+        """
+        if self.settings.rules < DUE_RULES:
+            return 0
+        due = self.records.due[offset]
+        return due >> 1 if due and not due & 1 else self.records.first_due[offset]
+
+    def is_exhausted(self, offset: int) -> bool:
+        """Return whether the record has reached the queue group's maximum number of deliveries."""
+        records, limit = self.records, self.settings.deliveries_max
+        return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
+
+    def value_bytes(self, below: int, *, leased: bool = False) -> int:
+        """Return the total size of the message values in the backlog before the offset `below`. Delayed and
+        dead-lettered records do not count, and records in flight count only if `leased` is set.
+        """
+
+        def backlog(page: int) -> int:
+            if leased:
+                bits = self.open.page(page) & ~self.parked.offsets.page(page) & ~self.delayed.page(page)
+            else:
+                bits = self.dispatch.ready.page(page) | self.waiting.page(page)
+            return bits if below >= (page + 1) * PAGE else bits & (1 << max(0, below - page * PAGE)) - 1
+
+        return self._totals.total((page, backlog(page)) for page in self.open.pages())
+
+    def parks(self, how: QueueCounter) -> bool:
+        """Return whether the group dead-letters records instead of discarding them when they expire or overflow. `how`
+        says which of the two happened.
+        """
+        if how is QueueCounter.EXPIRED:
+            return self.settings.parks_expired
+        return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
+
+    def set_aside(self) -> Iterator[int]:
+        """Yield, in ascending order, the offsets of the in-flight, delayed and dead-lettered records that exist only in
+        the log, and must be copied out before retention deletes them.
+
+        They are found as the open records in no other state, so the cost does not depend on the number of leases.
+        """
+        for page in self.open.pages():
+            others = self.dispatch.ready.page(page) | self.waiting.page(page) | self.held.offsets.page(page)
+            yield from members(page, self.open.page(page) & ~others)
+
+    def has_come(self, offset: int, now: Now) -> bool:
+        """Return whether the record is due for delivery."""
+        due = self.records.due[offset]
+        if due & 1:
+            return self.due_ticks.has_come(due >> 1, offset, now.log_tick)
+        return self.due_walls.has_come(due >> 1, offset, now.wall_ms)
+
+    def has_its_time(self, offset: int, now: Now) -> bool:
+        """Return whether the record's delivery is delayed, or will be once the earlier records with its key are
+        finished.
+        """
+        if offset in self.delayed:
+            return True
+        was_delayed = self.records.due[offset] > 0 and offset in self.waiting
+        return was_delayed and not (self.settings.rules and self.has_come(offset, now))
+
+    def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
+        """Yield, in ascending order, the offsets before `below` whose records both wait behind an earlier record with
+        the same key and have a delivery time in the future.
+        """
+        for number, page in sorted(self.records.due.pages.items()):
+            first = number << SHIFT
+            if first >= below:
+                return
+            if waiting := self.waiting.part(first, WIDTH):
+                timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
+                yield from (at for at in timed if self.has_its_time(at, now))
+
+    def grantable(self, log_tick: int, run_max: int = 1) -> int:
+        """Return how many records a consumer could lease at the time `log_tick`, given the ready records, the delivery
+        rate limit and the circuit breaker. A lease may take up to `run_max` records of each key.
+        """
+        settings = self.settings
+        count = self.ready * run_max
+        if count and settings.drain_per_s:
+            count = min(count, self.drain.allowed(self.rate, log_tick))
+        if count and settings.breaker_failures:
+            count = self.breaker.allowed(log_tick, self.leases.outstanding, count)
+        return count
+
+    def grantable_from(self, log_tick: int) -> int | None:
+        """Return the earliest log tick, from `log_tick` on, at which a record that is ready now can be leased.
+
+        Returns None if waiting alone is not enough.
+        """
+        settings = self.settings
+        if not self.ready:
+            return None
+        at = log_tick
+        if settings.drain_per_s:
+            at = max(at, self.drain.next_tick(self.rate))
+        if settings.breaker_failures and self.breaker.until:
+            if self.leases.outstanding and log_tick >= self.breaker.until:
+                return None
+            at = max(at, self.breaker.until)
+        return at
+
+    def next_tick(self) -> int | None:
+        """Return when the next lease expires or delayed record becomes due on the log's clock, or None if none does."""
+        return _first(self.leases.next_deadline(), self.due_ticks.next_time())
+
+    def next_wall(self) -> int | None:
+        """Return the wall-clock time at which the next scheduled record is due or the next record expires, or None."""
+        return _first(self.due_walls.next_time(), self.expiries.next_time())
+
+    # -- moves -----------------------------------------------------------------------------------------------------
+
+    def admit(self, offset: int, now: Now) -> None:
+        """Queue a new or redriven record for delivery. It becomes ready, delayed, or waiting behind an earlier record
+        with the same key.
+        """
+        key = self._key(offset)
+        if key:
+            head = self.keys.head(key)
+            self.keys.add(key, offset)
+            if head is not None and offset < head and head not in self.waiting and self._withdraw(head):
+                self.waiting.add(head)
+        self._place_idle(offset, key, now)
+
+    def give_back(self, offset: int, now: Now) -> None:
+        """Requeue a record for delivery after its lease has ended."""
+        self._place_idle(offset, self._key(offset), now)
+
+    def defer_expiry(self, offset: int) -> bool:
+        """Start a scheduled record's time to live at its delivery time instead of its append time. Return False, and do
+        nothing, if the record has no scheduled delivery time. Call this for offsets before `expired_below`.
+        """
+        if due_ms := self.scheduled_ms(offset):
+            self.aging.add(due_ms, offset)
+        return bool(due_ms)
+
+    def lease(self, offset: int) -> None:
+        key = self._key(offset)
+        if key:
+            self.keys.lease(key)
+
+    def unlease(self, offset: int) -> None:
+        key = self._key(offset)
+        if key:
+            self.keys.give_back(key)
+
+    def count_delivery(self, offset: int, lease: Lease) -> None:
+        """Count a delivery under `lease` that ended without an acknowledgement."""
+        records = self.records
+        before = records.deliveries[offset]
+        if not before:
+            records.set(records.first_delivered, offset, lease.granted_ms)
+        records.set(records.deliveries, offset, before + 1)
+
+    def park(self, offset: int, reason: str, error: str, now: Now) -> None:
+        """Dead-letter a record, so that it is not delivered until it is redriven. The caller must have removed it from
+        its previous state.
+        """
+        self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
+        self.counters[QueueCounter.PARKED] += 1
+        if key := self._leave_key_queue(offset):
+            self._promote(key, now)
+
+    def close(self, offset: int, how: QueueCounter, now: Now) -> None:
+        """Mark a record as finished for this queue group. The caller must have removed it from its previous state."""
+        key = self._key(offset)
+        self._close(offset, how, key)
+        if key:
+            self._promote(key, now)
+
+    def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
+        """Discard or dead-letter a record that awaits delivery, for the reason `how`. Return False, and do nothing, if
+        the record is in flight, dead-lettered or finished.
+        """
+        if not self._withdraw(offset):
+            return False
+        self.lose(offset, how, now)
+        return True
+
+    def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
+        """Discard a record without delivering it, or dead-letter (park) it if the group's settings say so for the
+        reason `how`. The caller must have removed the record from its previous state.
+        """
+        if self.parks(how):
+            self.counters[how] += 1
+            self.park(offset, how.name, "", now)
+        else:
+            self.close(offset, how, now)
+
+    def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
+        """Discard many records that await delivery, or dead-letter them if the group's settings say so for the reason
+        `how`. `offsets` must be ascending.
+        """
+        self.dispatch.discard_sorted(offsets, self.records)
+        for place in (self.waiting, self.delayed):
+            if place:
+                place.discard_sorted(offsets)
+        if self.parks(how):
+            for offset in offsets:
+                self.lose(offset, how, now)
+            return
+        keys = dict.fromkeys(
+            [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_ordered else ()
+        )
+        self.close_many(offsets, how)
+        for key in keys:
+            self._promote(key, now)
+
+    def close_ready(self, below: int, how: QueueCounter) -> int:
+        """Discard the ready records before the offset `below` in bulk, and return how many. Records that were copied
+        out of the log to survive retention are kept.
+
+        This works on whole bitmap pages, because there may be many millions of records. It is only for groups without
+        ordering, lanes or priorities.
+        """
+        assert not self.is_ordered
+        assert not self.dispatch.has_lanes
+        ready, closed = self.dispatch.ready, 0
+        for page in ready.pages():
+            before = (1 << max(0, min(PAGE, below - page * PAGE))) - 1
+            if bits := ready.page(page) & before & ~self.held.offsets.page(page):
+                closed += ready.discard_page(page, bits)
+                self.open.discard_page(page, bits)
+                for part in range(page * PAGE >> SHIFT, (page + 1) * PAGE >> SHIFT) if self.records else ():
+                    self._drop_page(part)
+        self.closed += closed
+        self.counters[how] += closed
+        return closed
+
+    def close_parked(self, offset: int, how: QueueCounter) -> None:
+        """Remove a dead letter from the group permanently. It has already left the per-key ordering queue."""
+        self.parked.remove(offset)
+        self._close(offset, how, 0)
+
+    def close_many(self, offsets: Sequence[int], how: QueueCounter) -> None:
+        """Mark the records at the ascending `offsets` as finished. The caller must have removed them from their
+        previous states and from the per-key ordering queues.
+        """
+        closed = self.open.discard_sorted(offsets)
+        assert closed == len(offsets), "only open records are closed"
+        self.closed += closed
+        self.counters[how] += closed
+        if self.held.records:
+            self.held.closed.update(offset for offset in offsets if offset in self.held)
+        if self.records:
+            for page in sorted({offset >> SHIFT for offset in offsets}):
+                self._drop_page(page)
+
+    def pass_time(self, now: Now, most: int) -> int:
+        """Make delayed records deliverable once they are due, and expire records that are past their expiry time.
+        Handle at most `most` records, and return how many were handled.
+
+        ``command_handlers.expire`` handles leases.
+        """
+
+        def expire(offset: int) -> None:
+            self.close_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
+
+        count = self.due_ticks.pass_time(now.log_tick, most, self._ready)
+        count += self.due_walls.pass_time(now.wall_ms, most - count, self._ready)
+        return count + self.expiries.pass_time(now.wall_ms, most - count, expire)
+
+    def reindex(self, now: Now) -> None:
+        """Recompute which records are ready, waiting and delayed."""
+        late = [schedule.late for schedule in self.schedules]
+        self._clear(self.dispatch.cursor)
+        for schedule, moment in zip(self.schedules, late, strict=True):
+            schedule.late = moment
+        leased = OffsetSet()
+        for _, lease in self.leases:
+            for offset in lease.open_offsets():
+                leased.add(offset)
+                if key := self._key(offset):
+                    self.keys.lease(key)
+        plain = not self.records and not self.settings.is_fair
+        parked = self.parked.offsets
+        idle = OffsetSet()
+        for page in self.open.pages():
+            idle.set_page(page, self.open.page(page) & ~leased.page(page) & ~parked.page(page))
+        if plain:
+            self.dispatch.ready = idle
+            return
+        for offset in takewhile(self.expired_below.__gt__, idle):
+            self.defer_expiry(offset)
+        for offset in leased:
+            if key := self._key(offset):
+                self.keys.add(key, offset)
+        keyed: list[int] = []
+        for offset in idle:
+            if key := self._key(offset):
+                self.keys.add(key, offset)
+                self.waiting.add(offset)
+                keyed.append(key)
+            else:
+                self._offer(offset, now)
+        for offset in self.open if self.records.expires.pages else ():
+            if not self.expiries.has_come(self.records.expires[offset], offset, now.wall_ms):
+                self.expiries.add(self.records.expires[offset], offset)
+        for key in keyed:
+            self._promote(key, now)
+
+    # -- within ----------------------------------------------------------------------------------------------------
+
+    def _key(self, offset: int) -> int:
+        return self.records.keys[offset] if self.is_ordered else 0
+
+    def _place_idle(self, offset: int, key: int, now: Now) -> None:
+        expires = self.records.expires[offset]
+        is_too_old = offset < self.expired_below and not self.records.redrives[offset]
+        if 0 < expires <= now.wall_ms or (is_too_old and not self.defer_expiry(offset)):
+            self.lose(offset, QueueCounter.EXPIRED, now)
+        elif key:
+            self.waiting.add(offset)
+            self._promote(key, now)
+        else:
+            self._offer(offset, now)
+
+    def _promote(self, key: int, now: Now) -> None:
+        """Unblock the oldest unfinished record of a key, unless it must wait for in-flight records of that key."""
+        if key not in self.keys.leased or self.settings.early_key_retries:
+            head = self.keys.head(key)
+            if head is not None and self.waiting.discard(head):
+                self._offer(head, now)
+
+    def _offer(self, offset: int, now: Now) -> None:
+        """Mark a record that is not blocked by key ordering as ready for delivery, or as delayed if it is not
+        due yet.
+        """
+        if self.has_come(offset, now):
+            self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
+        else:
+            self.delayed.add(offset)
+            due = self.records.due[offset]
+            (self.due_ticks if due & 1 else self.due_walls).add(due >> 1, offset)
+
+    def _ready(self, offset: int) -> None:
+        self.delayed.discard(offset)
+        self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
+
+    def _withdraw(self, offset: int) -> bool:
+        """Remove a record from those that await delivery (ready, waiting or delayed), and return whether it
+        was there.
+        """
+        if self.waiting.discard(offset) or self.delayed.discard(offset):
+            return True
+        return self.dispatch.discard(offset, self.records.priorities[offset], self.records.lanes[offset])
+
+    def _leave_key_queue(self, offset: int) -> int:
+        """Remove a record from the queue that keeps its key's records in order. Return the key's hash, or 0 if none."""
+        if key := self._key(offset):
+            self.keys.remove(key, offset)
+        return key
+
+    def _close(self, offset: int, how: QueueCounter, key: int) -> None:
+        self.open.discard(offset)
+        self.closed += 1
+        self.counters[how] += 1
+        if key:
+            self.keys.remove(key, offset)
+        if offset in self.held:
+            self.held.closed.add(offset)
+        self._drop_page(offset >> SHIFT)
+
+    def _drop_page(self, page: int) -> None:
+        if not self.open.part(page << SHIFT, WIDTH):
+            self.records.drop(page)
+            for schedule in (*self.schedules, self.aging):
+                schedule.forget(page)
+
+
+def _first(one: int | None, other: int | None) -> int | None:
+    if one is None or other is None:
+        return one if other is None else other
+    return min(one, other)
+
+
+# -- counts ------------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class GroupCounts:
+    """The number of a queue group's records in each state. The counts add up to the number of offsets from the group's
+    first offset (`start`) to the next one to be enqueued (`frontier`).
+    """
+
+    start: int
+    frontier: int
+    floor: int
+    """The offset below which every record is closed."""
+    closed: int
+    ready: int
+    waiting: int
+    """The number of records that wait for an earlier record of their key."""
+    leased: int
+    delayed: int
+    parked: int
+    routed: int
+    """The number of parked records that were copied to the dead-letter topic."""
+    leases: int
+    counters: dict[QueueCounter, int]
+
+    @property
+    def done(self) -> int:
+        """The number of messages that the group has finished with, for example by acknowledging or dropping them."""
+        return self.closed - self.counters[QueueCounter.HIDDEN]
+
+    @classmethod
+    def of(cls, group: QueueGroup) -> GroupCounts:
+        return cls(
+            group.start,
+            group.frontier,
+            group.floor,
+            group.closed,
+            group.ready,
+            len(group.waiting),
+            group.leases.outstanding,
+            len(group.delayed),
+            len(group.parked.offsets),
+            len(group.parked.routed),
+            len(group.leases),
+            {counter: group.counters[counter] for counter in QueueCounter},
+        )

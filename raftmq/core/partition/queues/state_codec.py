@@ -1,0 +1,184 @@
+"""Encodes the state of queue groups as key-value rows in the ``state`` column family, and restores it from them.
+
+Every key begins with the group's number. A row depends only on the group's state, not on when the rows were taken, so a
+replica's stored rows can be compared with the result of a replay.
+
+| Kind | Then | Value |
+|---|---|---|
+| QUEUE_GROUP | | ``QueueGroupRow`` |
+| QUEUE_OPEN | page of 4,096 offsets | ``QueueOpenRow`` |
+| QUEUE_LEASE | lease | ``QueueLeaseRow`` |
+| QUEUE_RECORDS | page of 256 offsets | ``QueueRecordsRow`` |
+| QUEUE_PARKED | offset | ``QueueParkedRow`` |
+| QUEUE_PROCESSED | number | ``QueueProcessedRow`` |
+| QUEUE_HELD | offset (no group) | the record |
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+from raftmq.common.ids import LeaseId, QueueId
+from raftmq.core.partition.queues.delivery_index import Moment
+from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
+from raftmq.core.partition.queues.leases import Breaker, Lease, TokenBucket, to_bytes
+from raftmq.core.partition.queues.offset_set import WIDTH
+from raftmq.core.partition.queues.record_state import HeldRecords, ProcessedKeys
+from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.records.state_machine import StateKind
+from raftmq.internal.v1 import queues_pb2
+
+_GROUP_KEY = struct.Struct(">Q")
+_KEY = struct.Struct(">QQ")
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+
+
+def group_key(queue_id: QueueId) -> bytes:
+    return _GROUP_KEY.pack(queue_id)
+
+
+def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
+    """Yield the rows that changed, in any order, and mark them as stored."""
+    yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
+    for page in group.open.changed:
+        yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), _encode_open(group, page)
+    for lease_id in group.leases.changed:
+        lease = group.leases.get(lease_id)
+        yield StateKind.QUEUE_LEASE, _KEY.pack(queue_id, lease_id), None if lease is None else lease.encode()
+    for page in group.records.changed:
+        yield StateKind.QUEUE_RECORDS, _KEY.pack(queue_id, page), group.records.encode(page)
+    for offset in group.parked.changed:
+        yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), group.parked.encode(offset)
+    for number, key in group.processed.changed.items():
+        value = None if key is None else group.processed.encode(key)
+        yield StateKind.QUEUE_PROCESSED, _KEY.pack(queue_id, number), value
+    stored(group)
+
+
+def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes]]:
+    """Yield the storage keys of all of a queue group's rows, both current rows and rows that were written earlier."""
+    yield StateKind.QUEUE_GROUP, group_key(queue_id)
+    leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
+    for kind, numbers, changed in (
+        (StateKind.QUEUE_OPEN, group.open.pages(), group.open.changed),
+        (StateKind.QUEUE_LEASE, [lease_id for lease_id, _ in leases], leases.changed),
+        (StateKind.QUEUE_RECORDS, records.pages(), records.changed),
+        (StateKind.QUEUE_PARKED, parked.offsets, parked.changed),
+        (StateKind.QUEUE_PROCESSED, [number for number, _ in processed.items()], processed.changed),
+    ):
+        yield from ((kind, _KEY.pack(queue_id, number)) for number in numbers)
+        yield from ((kind, _KEY.pack(queue_id, number)) for number in changed)
+
+
+def all_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes, bytes]]:
+    """Yield all rows of the group, sorted by kind and key."""
+    yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
+    for page in group.open.pages():
+        value = _encode_open(group, page)
+        assert value is not None
+        yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), value
+    for lease_id, lease in group.leases:
+        yield StateKind.QUEUE_LEASE, _KEY.pack(queue_id, lease_id), lease.encode()
+    for page in group.records.pages():
+        value = group.records.encode(page)
+        assert value is not None
+        yield StateKind.QUEUE_RECORDS, _KEY.pack(queue_id, page), value
+    for offset in group.parked.offsets:
+        value = group.parked.encode(offset)
+        assert value is not None
+        yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), value
+    for number, key in group.processed.items():
+        yield StateKind.QUEUE_PROCESSED, _KEY.pack(queue_id, number), group.processed.encode(key)
+
+
+def held_key(offset: int) -> bytes:
+    return _GROUP_KEY.pack(offset)
+
+
+def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
+    """Restore a group from its QUEUE_GROUP row, without records and leases. Raises ValueError or DecodeError."""
+    row = queues_pb2.QueueGroupRow.FromString(value)
+    group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)
+    group.frontier, group.closed = row.frontier, row.closed
+    group.expired_below = row.expired_below
+    group.next_lease = LeaseId(row.next_lease)
+    if len(row.counters) > len(QueueCounter):
+        raise ValueError(
+            f"a stored queue group has {len(row.counters)} counters, which is more than this release supports"
+        )
+    group.counters[: len(row.counters)] = row.counters
+    group.dispatch.cursor = row.lane_cursor
+    group.drain = TokenBucket(row.drain_tokens, row.drain_tick)
+    group.breaker = Breaker(row.breaker_failures, row.breaker_until)
+    group.processed = ProcessedKeys(row.processed_total)
+    for schedule, late in zip(group.schedules, row.late, strict=False):
+        schedule.late = Moment(late.time, late.offset) if late.time else None
+    return group
+
+
+def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, value: bytes) -> None:
+    """Restore a row of one of `groups`. Raises ValueError, DecodeError, OverflowError or struct.error."""
+    queue_id, number = _KEY.unpack(key)
+    group = groups.get(QueueId(queue_id))
+    if group is None:
+        raise ValueError(f"a stored row belongs to queue group {queue_id}, which does not exist")
+    match kind:
+        case StateKind.QUEUE_OPEN:
+            bits = int.from_bytes(queues_pb2.QueueOpenRow.FromString(value).open, "little")
+            if bits >> WIDTH:
+                raise ValueError("a stored bitmap of a queue group's unfinished offsets is larger than one page")
+            group.open.set_page(number, bits)
+        case StateKind.QUEUE_LEASE:
+            group.leases.add(LeaseId(number), Lease.decode(value))
+        case StateKind.QUEUE_RECORDS:
+            group.records.decode(number, value)
+        case StateKind.QUEUE_PARKED:
+            group.parked.add(number, group.parked.decode(value))
+        case StateKind.QUEUE_PROCESSED:
+            group.processed.restore(number, value)
+        case _:
+            raise ValueError(f"a stored row has kind {kind!r}, which is not valid for a queue group")
+
+
+def stored(group: QueueGroup) -> None:
+    """Mark all of the group's state as stored."""
+    for changed in (group.open.changed, group.leases.changed, group.records.changed, group.parked.changed):
+        changed.clear()
+    group.processed.changed.clear()
+
+
+def _encode_open(group: QueueGroup, page: int) -> bytes | None:
+    bits = group.open.page(page)
+    return queues_pb2.QueueOpenRow(open=to_bytes(bits)).SerializeToString() if bits else None
+
+
+def _known_counters(counters: list[int]) -> list[int]:
+    """Omit the most recently added counters from a stored group while they are 0, so that older releases can
+    read it.
+    """
+    for counter in (QueueCounter.PURGED, QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):
+        if counters[counter]:
+            return counters[: counter + 1]
+    return counters[: QueueCounter.OVERFLOWED]
+
+
+def _encode_group(group: QueueGroup) -> bytes:
+    late = [schedule.late or Moment(0, 0) for schedule in group.schedules]
+    return queues_pb2.QueueGroupRow(
+        settings=group.settings.to_proto(),
+        start=group.start,
+        frontier=group.frontier,
+        closed=group.closed,
+        expired_below=group.expired_below,
+        next_lease=group.next_lease,
+        counters=_known_counters(group.counters),
+        lane_cursor=group.dispatch.cursor,
+        drain_tokens=group.drain.tokens,
+        drain_tick=group.drain.tick,
+        breaker_failures=group.breaker.failures,
+        breaker_until=group.breaker.until,
+        processed_total=group.processed.total,
+        late=[queues_pb2.QueueMoment(time=time, offset=offset) for time, offset in late] if any(map(any, late)) else (),
+    ).SerializeToString()

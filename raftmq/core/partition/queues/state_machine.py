@@ -1,0 +1,425 @@
+"""The queue groups of a partition, as a part of ``PartitionMachine``, and the queries that a leader runs on them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.core.partition.queues import command_handlers, commands, state_codec
+from raftmq.core.partition.queues.commands import (
+    DONE,
+    QueueAnswer,
+    QueueCommand,
+    QueueOp,
+    Rejected,
+    RejectReason,
+    Settle,
+)
+from raftmq.core.partition.queues.delivery_state import GroupCounts, Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.invariants import check_group, check_numbers
+from raftmq.core.partition.queues.leases import Breaker
+from raftmq.core.partition.queues.record_state import HeldRecords
+from raftmq.core.partition.queues.settings import QueueRetention
+from raftmq.core.records.state_machine import StateKind
+
+DUE_MAX = 5_000
+"""The maximum number of time-driven changes that one entry applies, plus at most one lease, since every replica applies
+them in one step. The leader proposes further entries for the rest. Never change it: all replicas must stop at the same
+record.
+"""
+_ALL = 1 << 62
+UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
+FENCED = Rejected(RejectReason.FENCED)
+Joins = Callable[[commands.Reserve], bool]
+
+
+class Bounds(NamedTuple):
+    """The start offset and the committed end offset of the log, as of the entry that is being applied."""
+
+    log_start: Offset
+    committed: Offset
+
+
+class Due(NamedTuple):
+    """When the next queue timer is due, in log ticks and in wall-clock time. None means no timer on that clock."""
+
+    log_tick: int | None
+    wall_ms: int | None
+
+    def is_over(self, now: Now) -> bool:
+        return (self.log_tick is not None and self.log_tick <= now.log_tick) or (
+            self.wall_ms is not None and self.wall_ms <= now.wall_ms
+        )
+
+
+class Queues:
+    """The state of all queue groups in a partition. It depends only on the applied entries, and is not thread-safe.
+
+    Leaders use ``groups`` (read only), ``due``, ``depth``, ``pinned``, ``needed_from``, ``done_below``, ``held``.
+    """
+
+    def __init__(self) -> None:
+        self.groups: dict[QueueId, QueueGroup] = {}
+        self.held = HeldRecords()
+        self._changed: set[QueueId] = set()
+        self._gone: dict[tuple[StateKind, bytes], None] = {}
+        """The row keys of removed groups. They are kept nearly in order, which makes a million of them much cheaper to
+        sort.
+        """
+        self._due: Due | None = None
+        """The cached result of `due`, or None if it must be recomputed."""
+        self._now = Now(0, 0)
+        """The timestamps of the newest entry."""
+
+    def __bool__(self) -> bool:
+        return bool(self.groups)
+
+    # -- for leaders -----------------------------------------------------------------------------------------------
+
+    def due(self) -> Due:
+        """Return when the next lease ends, or the next record becomes ready or expires.
+
+        The leader proposes an entry (a tick, if it has nothing else) once that entry's log tick or wall-clock time
+        would reach it.
+        """
+        if self._due is None:
+            groups = list(self.groups.values())
+            ticks = [tick for group in groups if (tick := group.next_tick()) is not None]
+            walls = [wall for group in groups if (wall := group.next_wall()) is not None]
+            self._due = Due(min(ticks, default=None), min(walls, default=None))
+        return self._due
+
+    def depth(self, queue_id: QueueId) -> GroupCounts:
+        return GroupCounts.of(self.groups[queue_id])
+
+    def pinned(self, below: Offset, most: int) -> list[Offset]:
+        """Return, in ascending order, up to `most` offsets before `below` that retention cannot delete from the log,
+        because their records are in flight, delayed or dead-lettered.
+
+        A record that is held, which means copied outside the log, does not block trimming.
+
+        A trim would take them from a queue, so the leader first proposes a Hold for each.
+        """
+        found: set[int] = set()
+        for queue_id in sorted(self.groups):
+            found.update(self._pinned(self.groups[queue_id], below, most))
+        return [Offset(offset) for offset in sorted(found)[:most]]
+
+    def needed_from(self) -> Offset | None:
+        """Return the first offset that must stay in the log because it still awaits delivery to a queue group, or None
+        if no group's retention mode requires that. ``pinned`` covers in-flight, delayed and dead-lettered records.
+
+        This concerns groups that delete on acknowledgement, or keep records until all groups have acknowledged them.
+        """
+        groups = list(self.groups.values())
+        kinds = {group.settings.retention for group in groups}
+        if kinds <= {QueueRetention.KEEP}:
+            return None
+        all_groups = QueueRetention.ALL_GROUPS in kinds
+        asked = [group for group in groups if all_groups or group.settings.retention is not QueueRetention.KEEP]
+        return Offset(min(self._first_idle(group) for group in asked))
+
+    def done_below(self) -> Offset:
+        """Return the offset below which all queue groups have finished with the log, so that retention may delete it.
+        In-flight, delayed and dead-lettered records do not hold this offset back, because they can be copied out first.
+
+        There must be at least one group.
+
+        If a group removes closed records, the log may be trimmed there at once. With ``keeps_for_all``, the consumer
+        groups must agree too.
+        """
+        return Offset(min(map(self._first_idle, self.groups.values())))
+
+    def known_below(self) -> Offset:
+        """Return the lowest offset that some queue group has not yet enqueued from the log.
+
+        A trim for age or size stops here, because later records may be scheduled.
+        """
+        return Offset(min(group.frontier for group in self.groups.values()))
+
+    def keeps_for_all(self) -> bool:
+        """Whether some queue group uses the ``all_groups`` retention mode, in which records stay in the log until the
+        topic's consumer groups have read them too.
+        """
+        return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
+
+    def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
+        """Validate acknowledgements and other settlements against the leases at `log_tick`, the time of the next log
+        entry. Return the reason if one is invalid, or "" if all are valid.
+        """
+        settled: set[tuple[QueueId, LeaseId, int]] = set()
+        for op in settles:
+            group = self.groups.get(op.group)
+            if not op.offsets and (group is None or group.leases.named(op.lease, op.secret, log_tick) is None):
+                return f"lease {op.lease} of queue group {op.group} is not known"
+            for offset in op.offsets:
+                lease = None if group is None else group.leases.holding(op.lease, op.secret, offset, log_tick)[1]
+                if lease is None:
+                    return f"lease {op.lease} of queue group {op.group} has expired or is unknown"
+                position = lease.position(offset)
+                token = (op.group, op.lease, offset)
+                if position is None or not lease.outstanding >> position & 1 or token in settled:
+                    return f"offset {offset} is not in flight under lease {op.lease} of queue group {op.group}"
+                settled.add(token)
+        return ""
+
+    def check(self, now: Now) -> None:
+        """Check the invariants of every group and raise AssertionError if one fails. For tests and simulation."""
+        for queue_id in sorted(self.groups):
+            check_group(self.groups[queue_id], now)
+        for offset in self.held.records:
+            assert self._is_open(offset), f"offset {offset} is held, and open in no group"
+
+    # -- entries ---------------------------------------------------------------------------------------------------
+
+    def pass_time(self, now: Now) -> None:
+        """Fire the queue timers, such as lease expiries, that are due at `now`. This is called for log entries without
+        a queue command, and is nearly free if nothing is due.
+        """
+        self._now = now
+        if self.groups and self.due().is_over(now):
+            self._pass_time(now)
+            self._free()
+
+    def apply(
+        self, command: QueueCommand, now: Now, bounds: Bounds, joins: Joins = lambda _: True
+    ) -> tuple[QueueAnswer, ...]:
+        """Fire the timers that are due at `now`, apply the command's queue operations in order, and return one result
+        for each.
+
+        ``joins`` is called once for each Reserve, in order, and returns whether the op joins the transaction that it
+        names.
+        """
+        self._now = now
+        self._pass_time(now)
+        answers = tuple(
+            [
+                FENCED if isinstance(op, commands.Reserve) and not joins(op) else self._apply(op, now, bounds)
+                for op in command.ops
+            ]
+        )
+        self._due = None
+        self._free()
+        return answers
+
+    def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
+        """Acknowledge the queue records that a transaction consumed if it committed, or release them if it aborted. The
+        caller must already have fired the timers that are due at `now`.
+        """
+        for queue_id in sorted(self.groups):
+            if command_handlers.end_transaction(self.groups[queue_id], producer_id, now, commit=commit):
+                self._note(queue_id)
+        self._free()
+
+    def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
+        """Prepare the queue groups for retention to delete the log before the offset `wanted`, and return the offset up
+        to which it may actually be deleted.
+
+        Records that were never leased are skipped, unless they are held outside the log. The result is never past a
+        record that a queue needs and that is not held.
+
+        Records that a group has not enqueued yet, including scheduled ones, are removed only if `makes_room` is set.
+        """
+        needed = self.needed_from()
+        below: int = wanted if needed is None else min(wanted, needed)
+        if not makes_room:
+            below = min(below, self.known_below())
+        start = self.bound(Offset(below))
+        if makes_room:
+            below = start  # skip only what is really trimmed, since only that frees space
+        # Otherwise records behind a leased one are skipped as well: the next trim gets past it, and a slow group does
+        # not keep the log forever.
+        for queue_id in sorted(self.groups):
+            if command_handlers.skip(self.groups[queue_id], below, now):
+                self._note(queue_id)
+        self._free()
+        return start
+
+    def bound(self, wanted: Offset) -> Offset:
+        """Return the offset up to which old records can be deleted from the log: `wanted`, or the first earlier record
+        that is in flight, delayed or dead-lettered and has no copy outside the log.
+        """
+        return Offset(min([wanted, *self.pinned(wanted, 1)]))
+
+    # -- rows ------------------------------------------------------------------------------------------------------
+
+    def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
+        """Return the rows that changed since the last call, sorted by kind and key."""
+        if not (self._changed or self._gone or self.held.changed):
+            return []
+        changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
+        for queue_id in sorted(self._changed):
+            for kind, key, value in state_codec.changed_rows(queue_id, self.groups[queue_id]):
+                changed[kind, key] = value
+        for offset in self.held.changed:
+            changed[StateKind.QUEUE_HELD, state_codec.held_key(offset)] = self.held.records.get(offset)
+        self._changed.clear()
+        self._gone.clear()
+        self.held.changed.clear()
+        return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Return all rows, sorted by kind and key."""
+        found = [
+            row for queue_id in sorted(self.groups) for row in state_codec.all_rows(queue_id, self.groups[queue_id])
+        ]
+        found += [(StateKind.QUEUE_HELD, state_codec.held_key(at), record) for at, record in self.held.records.items()]
+        return sorted(found)
+
+    def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
+        """Rebuild all queue groups from their stored rows. The caller reports any decoding error as CorruptState."""
+        others: list[tuple[StateKind, bytes, bytes]] = []
+        for kind, key, value in sorted(stored, key=lambda row: row[:2]):
+            if kind is StateKind.QUEUE_GROUP:
+                (number,) = struct.unpack(">Q", key)
+                self.groups[QueueId(number)] = state_codec.restore_group(value, self.held)
+            elif kind is StateKind.QUEUE_HELD:
+                (number,) = struct.unpack(">Q", key)
+                self.held.put(number, value)
+            else:
+                others.append((kind, key, value))
+        for kind, key, value in others:
+            state_codec.restore_row(self.groups, kind, key, value)
+        self._now = now
+        for group in self.groups.values():
+            group.reindex(now)
+            check_numbers(group)
+            state_codec.stored(group)
+        self.held.changed.clear()
+
+    # -- within ----------------------------------------------------------------------------------------------------
+
+    def _note(self, queue_id: QueueId) -> None:
+        self._changed.add(queue_id)
+        self._due = None
+
+    def _pass_time(self, now: Now) -> None:
+        left = DUE_MAX
+        for queue_id in sorted(self.groups):
+            group = self.groups[queue_id]
+            most = left if group.settings.rules else _ALL
+            before = len(group.leases)
+            is_due = Due(group.next_tick(), group.next_wall()).is_over(now)
+            done = group.pass_time(now, most) if is_due else 0
+            done += command_handlers.expire(group, now, most - done)
+            left = max(0, left - done)
+            if is_due or len(group.leases) != before:
+                self._note(queue_id)
+
+    def _apply(self, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
+        if isinstance(op, commands.Hold):
+            return self._hold(op, bounds)
+        if isinstance(op, commands.Configure) and op.group not in self.groups:
+            start = max(bounds.log_start, min(op.start, bounds.committed))
+            self.groups[op.group] = QueueGroup(op.settings, start, self.held)
+            self._note(op.group)
+            return DONE
+        group = self.groups.get(op.group)
+        if group is None:
+            return UNKNOWN_GROUP
+        if isinstance(op, commands.Remove):
+            self._remove(op.group, group)
+            return DONE
+        answer = self._apply_to(group, op, now, bounds)
+        if not isinstance(answer, Rejected):
+            self._changed.add(op.group)
+        return answer
+
+    def _apply_to(self, group: QueueGroup, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
+        match op:
+            case commands.Grant():
+                return command_handlers.grant(group, op, now)
+            case Settle():
+                return command_handlers.settle(group, op, now)
+            case commands.Reserve():
+                return command_handlers.reserve(group, op, now)
+            case commands.Enqueue():
+                return command_handlers.enqueue(group, op, bounds.committed, now)
+            case commands.Extend():
+                return command_handlers.extend(group, op, now)
+            case commands.Retime():
+                return command_handlers.retime(group, op, now)
+            case commands.Configure():
+                return command_handlers.configure(group, op, now)
+            case commands.Redrive():
+                return command_handlers.redrive(group, op, now)
+            case commands.Routed():
+                return command_handlers.routed(group, op)
+            case commands.Cancel():
+                return command_handlers.cancel(group, op, now)
+            case commands.Seek():
+                return self._seek(op, group, bounds)
+            case commands.Drop():
+                return command_handlers.drop(group, op, now)
+            case commands.Sweep():
+                return command_handlers.sweep(group, op, bounds.committed, now)
+            case commands.Resume():
+                group.breaker = Breaker()
+                return DONE
+            case _:
+                raise AssertionError(f"this operation does not apply to a queue group: {op}")
+
+    def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
+        self._gone.update(dict.fromkeys(state_codec.all_keys(queue_id, group)))
+        self.held.closed.update(offset for offset in self.held.records if offset in group.open)
+        self._changed.discard(queue_id)
+        del self.groups[queue_id]
+
+    def _seek(self, op: commands.Seek, group: QueueGroup, bounds: Bounds) -> QueueAnswer:
+        offset = Offset(max(bounds.log_start, min(op.offset, bounds.committed)))
+        self._remove(op.group, group)
+        recreated = QueueGroup(group.settings, offset, self.held)
+        recreated.next_lease, recreated.counters = group.next_lease, group.counters
+        recreated.counters[QueueCounter.HIDDEN] = 0
+        recreated.drain, recreated.breaker, recreated.dispatch.cursor = (
+            group.drain,
+            group.breaker,
+            group.dispatch.cursor,
+        )
+        recreated.processed.total = group.processed.total
+        self.groups[op.group] = recreated
+        return commands.Sought(offset)
+
+    def _hold(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
+        if op.offset < bounds.log_start or op.offset in self.held or not self._is_open(op.offset):
+            return Rejected(RejectReason.NOT_NEEDED)
+        self.held.put(op.offset, op.record)
+        return DONE
+
+    def _free(self) -> None:
+        """Delete the copies of records held outside the log once no queue group needs them."""
+        for offset in sorted(self.held.closed):
+            if offset in self.held and not self._is_open(offset):
+                self.held.free(offset)
+        self.held.closed.clear()
+
+    def _is_open(self, offset: int) -> bool:
+        return any(offset in group.open for group in self.groups.values())
+
+    def _pinned(self, group: QueueGroup, below: int, most: int) -> Iterator[int]:
+        for offsets in (group.set_aside(), group.waiting_with_time(below, self._now)):
+            yield from _first_not_held(offsets, below, most, self.held)
+
+    def _first_idle(self, group: QueueGroup) -> int:
+        """Return the lowest offset that a group must still read from the log to deliver it. Delayed, in-flight and
+        dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return the
+        next offset to enqueue.
+        """
+        lowest = [
+            offset
+            for offsets in (group.dispatch.ready, group.waiting)
+            for offset in _first_not_held(offsets, group.frontier, 1, self.held)
+        ]
+        return min([group.frontier, *lowest])
+
+
+def _first_not_held(offsets: Iterable[int], below: int, most: int, held: HeldRecords) -> Iterator[int]:
+    count = 0
+    for offset in offsets:
+        if offset >= below or count == most:
+            return
+        if offset not in held:
+            count += 1
+            yield offset

@@ -1,0 +1,507 @@
+"""The state machine of a partition, which derives its state by applying the committed log in order.
+
+    committed entries ──apply──> producers, message ids, log start, clocks ──take_rows──> derived rows
+                                               ^
+                                               └──restore── derived rows of an earlier run
+
+Every replica that has applied the same entries has the same state. The state machine reads no clock: the leader stamps
+each entry with a log tick and a wall-clock time. It never reads records either, which stay in the log.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import LogIndex, Offset, ProducerId, WallMs
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.partition import commands, producer_state
+from raftmq.core.partition.commands import CompactCommand, checked_compact_command
+from raftmq.core.partition.compaction import accepted
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
+from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
+from raftmq.core.partition.producer_state import (
+    APPEND,
+    EXPIRY_MS,
+    LogPosition,
+    ProducerState,
+    ProducerTable,
+    advance,
+    ended,
+    joined,
+    knows_end,
+)
+from raftmq.core.partition.queues.command_codec import read_settles
+from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Seek, Settle, Sought
+from raftmq.core.partition.queues.delivery_state import Now
+from raftmq.core.partition.queues.state_machine import Bounds, Queues
+from raftmq.core.partition.transactions import Aborted, Transactions
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import (
+    BATCH_VERSION,
+    FLAG_COMMIT,
+    FLAG_CONTROL,
+    FLAG_TRANSACTIONAL,
+    FLAG_UNNUMBERED,
+    MIRRORED_VERSION,
+    RECORD_IDS_VERSION,
+    TRANSACTION_VERSION,
+    VERDICTS_VERSION,
+    Sequencing,
+    message_id_of,
+)
+from raftmq.core.records.deduplication_ids import read_record_ids
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.mirrored_batch import fits_entry
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.errors import RaftmqError
+from raftmq.internal.v1 import storage_pb2
+from raftmq.v1 import types_pb2
+
+APPLIED_KEY = b""
+_PRODUCER_KEY = struct.Struct(">Q")
+_MESSAGE_ID_KEY = struct.Struct(">Q")
+_OFFSET_KEY = struct.Struct(">Q")
+_UNREADABLE_HEADER = "holds a batch whose header cannot be read"
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+"""A row of derived state. The value None deletes the row."""
+
+
+@frozen
+class _Batch:
+    """The header fields of a batch in the log that are needed to deduplicate by producer sequence or message id."""
+
+    producer_id: ProducerId
+    producer_epoch: int
+    first_sequence: int
+    count: int
+    crc: int
+    message_id: str
+    transaction: ProducerId
+    flags: int
+    priority: int
+    sequencing: Sequencing
+
+
+class PartitionMachine(StateMachine):
+    """The state machine of one partition replica, which tracks offsets, producers, transactions and queue groups.
+
+    The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_rows`) as
+    rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
+    must never be written ahead of the entries that they derive from.
+
+    If `apply` raises PoisonEntry, the state is unchanged and the partition must stop on this node.
+    """
+
+    def __init__(self, producer_expiry_ms: int = EXPIRY_MS) -> None:
+        super().__init__()
+        self.producers = ProducerTable(producer_expiry_ms)
+        self.message_ids = MessageIdTable()
+        self.transactions = Transactions()
+        self.queues = Queues()
+        self.mirror = NO_MIRROR
+        self.compaction_target: CompactCommand | None = None
+        """The compaction target (``partition.compaction``), or None if none was ever set."""
+        self.prioritized_below = 0
+        """The end offset of the newest batch with a priority that this process has applied. It is only a hint for queue
+        leaders: it is not stored, and decides nothing.
+        """
+        self._dirty: set[ProducerId] = set()
+        self._dirty_ids: dict[int, NamedBatch | None] = {}
+        """Changed message ids by number. None marks an id that was forgotten."""
+        self._dirty_aborted: dict[Offset, Aborted | None] = {}
+        """Changed aborted transactions by marker offset. None marks one that was forgotten."""
+        self._taken_index = LogIndex(0)
+
+    @property
+    def last_stable_offset(self) -> Offset:
+        return self.transactions.last_stable(self.next_offset)
+
+    @property
+    def whole_from(self) -> Offset:
+        """The earliest offset at which a queue group can start, since queue groups do not read the compacted
+        segment.
+        """
+        return (
+            self.log_start_offset
+            if self.compaction_target is None
+            else max(self.log_start_offset, self.compaction_target.before)
+        )
+
+    def log_begins(self, offset: Offset) -> None:
+        """Record that compaction has moved the start of this replica's log to `offset`.
+
+        Aborted transactions that ended before it are forgotten. The others are kept for as long as they can be read.
+        """
+        self._forget_aborted(offset)
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        states: list[tuple[ProducerId, ProducerState]] = []
+        named: list[NamedBatch] = []
+        aborted: list[Aborted] = []
+        queues: list[tuple[StateKind, bytes, bytes]] = []
+        applied = storage_pb2.AppliedRow()
+        for kind, key, value in stored:
+            if kind is StateKind.PRODUCER:
+                states.append((ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)))
+            elif kind is StateKind.MESSAGE_ID:
+                named.append(NamedBatch.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+            elif kind is StateKind.ABORTED:
+                aborted.append(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
+            elif kind >= StateKind.QUEUE_GROUP:
+                queues.append((kind, key, value))
+            else:
+                assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of a partition: {kind!r} {key!r}"
+                applied = storage_pb2.AppliedRow.FromString(value)
+                self._restore_applied(applied)
+        assert self.applied_index > 0 or not (states or named or queues), "rows without an applied row"
+        self.producers = ProducerTable(self.producers.expiry_ms, states)
+        window = Window(applied.window.count, applied.window.age_ms) if applied.HasField("window") else DEFAULT_WINDOW
+        self.message_ids = MessageIdTable(window, applied.message_ids, named, applied.ids_purged_below)
+        began = Offset(applied.transactions_from - 1) if applied.transactions_from else None
+        self.transactions.restore(began, states, aborted)
+        self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
+
+    def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """Apply a committed log entry, and return one result for each queue operation in it. Only the entry's header is
+        read, so its records need not be loaded.
+
+        If this raises PoisonEntry, nothing has changed.
+        """
+        assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
+        self._check(entry)
+        answers: tuple[QueueAnswer, ...] = ()
+        match entry.kind:
+            case EntryKind.DATA:
+                answers = self._apply_batch(entry)
+            case EntryKind.COMMAND:
+                answers = self._apply_command(entry)
+            case EntryKind.NOOP | EntryKind.MEMBERSHIP:
+                self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
+        # Nothing below can fail.
+        self._dirty.update(self.producers.expire(entry.log_tick))
+        self._forget_ids(entry.log_tick)
+        self.applied_index = entry.index
+        self.next_offset = entry.next_offset
+        self.log_tick = entry.log_tick
+        self.wall_ms = WallMs(entry.wall_ms)
+        return answers
+
+    def take_rows(self) -> list[StateRow]:
+        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
+        if self._taken_index == self.applied_index:
+            return []
+        self._taken_index = self.applied_index
+        rows: list[StateRow] = [self._applied_row()]
+        for producer_id in sorted(self._dirty):
+            state = self.producers.get(producer_id, self.log_tick)
+            key = _PRODUCER_KEY.pack(producer_id)
+            rows.append((StateKind.PRODUCER, key, None if state is None else state.encode()))
+        self._dirty.clear()
+        for number, batch in sorted(self._dirty_ids.items(), key=lambda item: item[0]):
+            key = _MESSAGE_ID_KEY.pack(number)
+            rows.append((StateKind.MESSAGE_ID, key, None if batch is None else batch.encode()))
+        self._dirty_ids.clear()
+        for marker, one in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
+            rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
+        self._dirty_aborted.clear()
+        return rows + self.queues.take_rows()
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        states = sorted(self.producers, key=lambda item: item[0])
+        return [
+            self._applied_row(),
+            *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in states),
+            *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
+            *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
+            *self.queues.all_rows(),
+        ]
+
+    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
+        ids = self.message_ids
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index,
+            next_offset=self.next_offset,
+            log_tick=self.log_tick,
+            wall_ms=self.wall_ms,
+            log_start_offset=self.log_start_offset,
+            raft_start=self.raft_start,
+            message_ids=ids.total,
+            ids_purged_below=ids.purged_below,
+            transactions_from=0 if self.transactions.began is None else self.transactions.began + 1,
+        )
+        if ids.window != DEFAULT_WINDOW:
+            applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
+        if self.compaction_target is not None:
+            applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
+        if self.mirror is not NO_MIRROR:
+            applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
+        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
+
+    def _restore_applied(self, row: storage_pb2.AppliedRow) -> None:
+        self.applied_index = self._taken_index = LogIndex(row.applied_index)
+        self.next_offset = Offset(row.next_offset)
+        self.log_start_offset = Offset(row.log_start_offset)
+        self.raft_start = LogIndex(max(1, row.raft_start))
+        self.log_tick = row.log_tick
+        self.wall_ms = WallMs(row.wall_ms)
+        self.mirror = from_message(MirrorState, row.mirror) if row.HasField("mirror") else NO_MIRROR
+        self.compaction_target = (
+            checked_compact_command(from_message(CompactCommand, row.fold)) if row.HasField("fold") else None
+        )
+
+    def _check(self, entry: LogEntry) -> None:
+        """Check the invariants that hold for every entry from a correct leader."""
+        if entry.base_offset != self.next_offset:
+            raise poison(
+                entry, f"begins at offset {entry.base_offset}, but the partition's next offset is {self.next_offset}"
+            )
+        if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
+            raise poison(
+                entry,
+                f"has a timestamp earlier than that of the previous entry: log tick {entry.log_tick} after "
+                f"{self.log_tick}, wall-clock time {entry.wall_ms} after {self.wall_ms}",
+            )
+        if (entry.count > 0) != (entry.kind is EntryKind.DATA):
+            raise poison(
+                entry,
+                f"is a {entry.kind.name} entry with {entry.count} records, but DATA entries must have records and "
+                "others must not",
+            )
+
+    def _apply_batch(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """Apply a record batch: verify that the leader was right to accept it, and record it for deduplication.
+
+        A batch that the leader should have rejected cannot be rejected now, because its offsets are assigned and the
+        partition would have a gap. Such a batch means that this replica's state differs from the leader's, so the
+        partition stops.
+        """
+        if entry.version == MIRRORED_VERSION:
+            self._apply_mirrored(entry)
+            return ()
+        batch = _read_batch(entry)
+        now = Now(entry.log_tick, entry.wall_ms)
+        if batch.flags & FLAG_CONTROL:
+            self._end_transaction(batch, entry)
+            self.queues.pass_time(now)
+            self.queues.end_transaction(batch.transaction, now, commit=bool(batch.flags & FLAG_COMMIT))
+            return ()
+        settles = self._check_settlements(entry) if entry.version == VERDICTS_VERSION else ()
+        if entry.version == RECORD_IDS_VERSION:
+            self._remember_records(batch, entry)
+        elif batch.producer_id or batch.message_id or batch.transaction:
+            self._remember(batch, entry)
+        if batch.priority:
+            self.prioritized_below = entry.next_offset
+        if settles:
+            return self.queues.apply(QueueCommand(settles), now, Bounds(self.whole_from, self.next_offset))
+        self.queues.pass_time(now)
+        return ()
+
+    def _apply_mirrored(self, entry: LogEntry) -> None:
+        """Apply a batch that was copied from another cluster, after verifying that the partition accepts such
+        batches.
+        """
+        try:
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+        except DecodeError:
+            raise poison(entry, _UNREADABLE_HEADER) from None
+        if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
+            raise poison(entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch")
+        if not self.mirror.accepts(entry.base_offset):
+            raise poison(entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}")
+        self.mirror = MirrorState(entry.next_offset, Offset(header.source_end_offset), entry.wall_ms)
+        if header.flags & FLAG_CONTROL:
+            self.transactions.skip_from(entry.base_offset)
+        if header.priority:
+            self.prioritized_below = entry.next_offset
+        self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
+
+    def _check_settlements(self, entry: LogEntry) -> tuple[Settle, ...]:
+        """Decode and validate the queue acknowledgements and other settlements that are stored with a record batch.
+        Raises PoisonEntry if they are invalid, since the leader has already validated them.
+        """
+        try:
+            settles = read_settles(entry.inline)
+        except ValueError as error:
+            raise poison(entry, f"holds {error}") from None
+        objection = self.queues.objection(settles, entry.log_tick)
+        if objection:
+            raise poison(
+                entry, f"holds an invalid settlement (such as an acknowledgement) of queue messages: {objection}"
+            )
+        return settles
+
+    def _remember(self, batch: _Batch, entry: LogEntry) -> None:
+        """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and
+        new.
+        """
+        producer_id = batch.producer_id or batch.transaction
+        state = self.producers.get(producer_id, entry.log_tick)
+        try:
+            original = self.message_ids.find(batch, entry.log_tick) if batch.message_id else None
+            decision = producer_state.decide(state, batch)
+        except RaftmqError as error:
+            raise poison(
+                entry, f"holds a batch that the leader should have rejected: {error.reason}: {error.message}"
+            ) from error
+        if decision is not APPEND or original is not None:
+            raise poison(entry, f"holds a duplicate batch that the leader should not have appended: {batch}")
+        placement = _placement(entry)
+        if batch.message_id:
+            self._forget_ids(entry.log_tick)
+            remembered = self.message_ids.remember(batch, placement)
+            self._dirty_ids[remembered.number] = remembered
+        if producer_id:
+            self.producers.put(producer_id, advance(state, batch, placement))
+            self._dirty.add(producer_id)
+        if batch.transaction:
+            self.transactions.wrote(batch.transaction, entry.base_offset)
+
+    def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
+        """Record the per-record ids of a batch for deduplication, after verifying that the leader left out
+        duplicates.
+        """
+        try:
+            ids = read_record_ids(entry.inline, entry.count)
+        except ValueError as error:
+            raise poison(entry, f"holds {error}") from None
+        if batch.producer_id or batch.message_id:
+            raise poison(entry, f"has per-record ids, so it must not also have a producer id or message id: {batch}")
+        for record_id in ids:
+            if self.message_ids.original(record_id, entry.log_tick) is not None:
+                raise poison(
+                    entry, f"holds a duplicate record with id {record_id!r}, which the leader should have left out"
+                )
+        self._forget_ids(entry.log_tick)
+        for remembered in self.message_ids.remember_records(ids, _placement(entry)):
+            self._dirty_ids[remembered.number] = remembered
+
+    def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
+        """Apply a transaction marker. A leader never appends one twice, so a repeat raises and changes nothing."""
+        producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
+        state = self.producers.get(producer_id, entry.log_tick)
+        if knows_end(state, epoch, number=number):
+            raise poison(
+                entry,
+                f"ends a transaction of producer {producer_id} that has already ended (the marker has epoch {epoch})",
+            )
+        self.producers.put(producer_id, ended(state, epoch, entry.log_tick, number))
+        self._dirty.add(producer_id)
+        aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
+        if aborted is not None:
+            self._dirty_aborted[aborted.marker] = aborted
+
+    def _joins(self, log_tick: int, op: Reserve) -> bool:
+        """Open the producer's transaction in this partition, so that queue messages can be acknowledged in it.
+
+        Return False if the transaction has ended, or if the previous one has not.
+        """
+        state = self.producers.get(op.producer_id, log_tick)
+        try:
+            state = joined(state, op.producer_id, op.producer_epoch, log_tick)
+        except RaftmqError:
+            return False
+        self.producers.put(op.producer_id, state)
+        self._dirty.add(op.producer_id)
+        return True
+
+    def _forget_ids(self, log_tick: int) -> None:
+        for gone in self.message_ids.forget(log_tick):
+            self._dirty_ids[gone.number] = None
+
+    def _apply_command(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """Apply a command. Its outcome is decided here, identically on every replica."""
+        try:
+            command = commands.decode(entry.inline, entry.version)
+        except PoisonEntry as error:
+            raise poison(entry, f"holds {error}") from None
+        now = Now(entry.log_tick, entry.wall_ms)
+        if isinstance(command, QueueCommand):
+            bounds = Bounds(self.whole_from, self.next_offset)
+            answers = self.queues.apply(command, now, bounds, partial(self._joins, entry.log_tick))
+            for op, answer in zip(command.ops, answers, strict=True):
+                if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, Sought):
+                    self.message_ids.purged_below = max(self.message_ids.purged_below, answer.offset)
+            return answers
+        self.queues.pass_time(now)
+        match command:
+            case commands.TickCommand():
+                pass
+            case commands.TrimCommand(offset, index, makes_room):
+                self._trim(offset, LogIndex(min(index, entry.index)), now, makes_room=makes_room)
+            case commands.WindowCommand(window):
+                # Ids that have left the old window stay forgotten under a wider one.
+                self._forget_ids(entry.log_tick)
+                self.message_ids.window = window
+            case commands.FenceMirrorCommand():
+                self.mirror = replace(self.mirror, is_fenced=True)
+            case CompactCommand():
+                self.compaction_target = accepted(
+                    self.compaction_target, command, self.compactable_before(), entry.index
+                )
+        return ()
+
+    def compactable_before(self) -> Offset:
+        """Return the highest offset up to which the log may be compacted."""
+        stable = self.last_stable_offset
+        return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
+
+    def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
+        """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
+        or a record that a queue group or an open transaction still needs.
+        """
+        asked, stable = min(offset, self.next_offset), self.last_stable_offset
+        wanted = max(self.log_start_offset, min(asked, stable))
+        start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
+        self.log_start_offset = max(self.log_start_offset, start)
+        if start >= wanted and asked <= stable:  # otherwise earlier entries still hold readable records
+            self.raft_start = max(self.raft_start, index)
+        self._forget_aborted(self.log_start_offset)
+
+    def _forget_aborted(self, below: Offset) -> None:
+        for gone in self.transactions.forget(below):
+            self._dirty_aborted[gone.marker] = None
+
+
+def _placement(entry: LogEntry) -> LogPosition:
+    return LogPosition(entry.base_offset, entry.index, entry.term, WallMs(entry.wall_ms), entry.log_tick)
+
+
+def _read_batch(entry: LogEntry) -> _Batch:
+    if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
+        raise poison(
+            entry, f"holds a batch of version {entry.version}, but this node supports only up to {MIRRORED_VERSION}"
+        )
+    try:
+        header = types_pb2.BatchHeader.FromString(entry.inline)
+    except DecodeError:
+        raise poison(entry, _UNREADABLE_HEADER) from None
+    if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
+        raise poison(
+            entry,
+            f"has {entry.count} records with CRC-32C {entry.payload_crc:#010x}, but its batch header says "
+            f"{header.count} with {header.crc32c:#010x}",
+        )
+    if (header.flags != 0) != (entry.version == TRANSACTION_VERSION):
+        raise poison(entry, f"holds a batch of version {entry.version}, for which flags {header.flags:#x} are invalid")
+    is_numbered = not header.flags & (FLAG_UNNUMBERED | FLAG_CONTROL)
+    return _Batch(
+        ProducerId(header.producer_id if is_numbered else 0),
+        header.producer_epoch,
+        header.first_sequence,
+        header.count,
+        header.crc32c,
+        message_id_of(header),
+        ProducerId(header.producer_id if header.flags & FLAG_TRANSACTIONAL else 0),
+        header.flags,
+        header.priority,
+        Sequencing.RESUMING if header.codec == types_pb2.CODEC_KAFKA else Sequencing.STRICT,
+    )

@@ -1,0 +1,63 @@
+"""Seals: HMACs that prove that a broker node wrote the headers naming a record's sender or a dead letter's origin.
+
+The broker stores batches without opening them, so any producer can write any header. A node that vouches for a header
+therefore adds a seal: an HMAC of the record's key, value and headers under the cluster's secret. A node that reads the
+record trusts the header only if the seal is valid.
+
+- Each kind of seal is valid only under its own name. A client that gets one kind on a record of its choice cannot use
+  it as another kind.
+- A seal covers the content and not the position, so it survives dead-lettering. A user who can read a sealed record can
+  write an exact copy of it, but cannot change it.
+- Records from before seals were required have none, and are trusted. Their append time identifies them, and only a
+  partition leader can set that.
+"""
+
+from __future__ import annotations
+
+import hmac
+from dataclasses import field
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.records.headers import DEAD_LETTER_PREFIX, ROUTING_KEY, headers_of
+from raftmq.v1 import types_pb2
+
+SQS_SEAL = "sqs:seal"
+AMQP_SEAL = "amqp:seal"
+DEAD_LETTER_SEAL = DEAD_LETTER_PREFIX + "seal"
+SEAL_HEADERS = frozenset((SQS_SEAL, AMQP_SEAL, DEAD_LETTER_SEAL))
+_DIGITS = 32
+
+
+@frozen
+class Seals:
+    """Creates and verifies the HMAC seals on record headers for one cluster. The defaults suit an unsecured cluster."""
+
+    secret: bytes = field(default=b"", repr=False)
+    """The cluster secret. Nothing is sealed while it is empty."""
+    required_since_ms: int = 0
+    """Records that were appended from this time on need a seal. If it is 0, none do."""
+
+    def add(self, name: str, record: types_pb2.Record) -> None:
+        """Add the HMAC seal header `name` to a record, which must otherwise be complete."""
+        if self.secret:
+            record.headers.add(name=name, value=self._seal(name, record))
+
+    def vouch_for(self, name: str, record: types_pb2.Record, append_time_ms: int) -> bool:
+        """Return whether the record headers that the HMAC seal `name` protects can be trusted."""
+        if not self.required_since_ms or append_time_ms < self.required_since_ms:
+            return True
+        found = [header.value for header in record.headers if header.name == name]
+        return bool(found) and hmac.compare_digest(found[-1], self._seal(name, record))
+
+    def _seal(self, name: str, record: types_pb2.Record) -> bytes:
+        parts = [b"record seal", name.encode(), b"%d%d" % (record.HasField("key"), record.HasField("value"))]
+        parts += [record.key, record.value]
+        for header, value in headers_of(record):
+            is_rewritten = header == ROUTING_KEY or header.startswith(DEAD_LETTER_PREFIX)  # in a dead-letter copy
+            if header not in SEAL_HEADERS and (name == DEAD_LETTER_SEAL or not is_rewritten):
+                parts += [header.encode(), value]
+        message = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
+        return hmac.digest(self.secret, message, "sha256").hex()[:_DIGITS].encode()
+
+
+NO_SEALS = Seals()

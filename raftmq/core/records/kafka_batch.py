@@ -1,0 +1,390 @@
+"""Converts between Kafka's record batches (message format 2) and batches in the log.
+
+A Kafka batch is stored as it arrived. Kafka's checksum covers everything from the attributes on, and exactly these
+bytes are the entry's payload. So one CRC-32C serves both formats, and a reader has to rebuild only the first 21 bytes.
+
+    base offset  length  leader epoch  magic  CRC │ attributes  last offset delta  timestamps  producer  count  records
+    rebuilt from the entry when it is read        │ payload: kept as it came, compressed or not
+
+Batches that arrived over gRPC are re-encoded for Kafka clients, and Kafka batches are converted to a ``RecordSet`` for
+all other clients (`record_set`).
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import lz4.frame
+import zstandard
+
+from raftmq.core.records.compression import RAW_SIZE_MAX
+from raftmq.core.records.log_entry import crc32c
+from raftmq.core.records.protobuf_wire import varint
+from raftmq.errors import CorruptBatch, InvalidArgument
+from raftmq.v1 import types_pb2
+
+MAGIC = 2
+_PREFIX = struct.Struct(">qiibI")
+"""Base offset, length of what follows it, leader epoch, magic, CRC."""
+PREFIX_BYTES = _PREFIX.size
+_LENGTH_FROM = 12
+"""A batch's length field counts the bytes from this position on."""
+_FIXED = struct.Struct(">hiqqqhii")
+"""Attributes, last offset delta, first and highest timestamp, producer id and epoch, first sequence, count."""
+
+_CODEC_BITS = 0x07
+_LOG_APPEND_TIME = 0x08
+_TRANSACTIONAL = 0x10
+_CONTROL = 0x20
+_HEADER_TRANSACTIONAL = 1
+"""The value of ``batch.FLAG_TRANSACTIONAL``."""
+EPOCH_MAX = 2**31 - 1
+SEQUENCES = 2**31
+"""Kafka's sequence numbers wrap around to 0 at this value."""
+NO_TIMESTAMP = -1
+
+_SNAPPY_FRAMES = b"\x82SNAPPY\0"
+"""The magic bytes of the Java client's snappy framing. Two version numbers follow, then length-prefixed blocks."""
+_SNAPPY_FRAMES_FROM = 16
+
+
+def split_batches(data: bytes) -> list[bytes]:
+    """Split `data` into its Kafka batches. Raises CorruptBatch, or InvalidArgument for another message format."""
+    batches, at = [], 0
+    while at < len(data):
+        if at + PREFIX_BYTES + _FIXED.size > len(data):
+            raise CorruptBatch("a Kafka batch is truncated")
+        _, length, _, magic, _ = _PREFIX.unpack_from(data, at)
+        if magic != MAGIC:
+            raise InvalidArgument(f"Kafka message format {magic} is not supported: use format {MAGIC}")
+        end = at + _LENGTH_FROM + length
+        if length < PREFIX_BYTES - _LENGTH_FROM + _FIXED.size or end > len(data):
+            raise CorruptBatch(
+                f"a Kafka batch declares an invalid length of {length} bytes, with {len(data) - at - _LENGTH_FROM} "
+                "available"
+            )
+        batches.append(data[at:end])
+        at = end
+    return batches
+
+
+def read_batch(batch: bytes) -> types_pb2.RecordBatch:
+    """Convert a Kafka batch to the form that raftmq stores. Raises CorruptBatch or InvalidArgument.
+
+    As with other compressed batches, the records are not parsed, so only readers find out whether they are intact.
+    """
+    *_, crc = _PREFIX.unpack_from(batch)
+    payload = batch[PREFIX_BYTES:]
+    if crc32c(payload) != crc:
+        raise CorruptBatch("the Kafka batch is corrupt: its CRC-32C does not match")
+    return types_pb2.RecordBatch(header=_header(payload, crc), records=payload)
+
+
+def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
+    """Build raftmq's batch header from the header fields of a Kafka batch. Raises CorruptBatch or InvalidArgument."""
+    attributes, last_delta, first_ms, last_ms, producer, epoch, sequence, count = _FIXED.unpack_from(payload)
+    if attributes & _CONTROL:
+        raise InvalidArgument("a producer must not send control batches, which only the transaction coordinator writes")
+    if attributes & _CODEC_BITS >= len(_INFLATE):
+        raise InvalidArgument(f"compression codec {attributes & _CODEC_BITS} is not supported")
+    if count < 1 or last_delta != count - 1:
+        raise CorruptBatch(
+            f"a Kafka batch has {count} records and a last offset delta of {last_delta}, but it needs at least one "
+            "record and consecutive offsets"
+        )
+    header = types_pb2.BatchHeader(
+        count=count,
+        codec=types_pb2.CODEC_KAFKA,
+        raw_size=len(payload),
+        crc32c=crc,
+        first_timestamp_ms=max(first_ms, 0),
+        last_timestamp_ms=max(last_ms, 0),
+    )
+    if producer >= 0:
+        if epoch < 0 or sequence < 0:
+            raise InvalidArgument("a batch with a producer id must also have a producer epoch and a sequence number")
+        header.producer_id, header.producer_epoch, header.first_sequence = producer, epoch, sequence
+    if attributes & _TRANSACTIONAL:
+        header.flags = _HEADER_TRANSACTIONAL
+    return header
+
+
+def check_payload(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
+    """Check that `payload` is a valid stored Kafka batch that agrees with `header`.
+
+    Raises CorruptBatch or InvalidArgument otherwise.
+    """
+    if len(payload) < _FIXED.size:
+        raise CorruptBatch("the Kafka batch is truncated", field=f"{field}.records")
+    meant = _header(payload, header.crc32c)
+    for name in ("count", "raw_size", "producer_id", "producer_epoch", "flags"):
+        if getattr(header, name) != getattr(meant, name):
+            raise CorruptBatch(
+                f"the batch header says {getattr(header, name)}, but the Kafka batch inside says "
+                f"{getattr(meant, name)}",
+                field=f"{field}.header.{name}",
+            )
+    if header.first_sequence % SEQUENCES != meant.first_sequence:
+        raise CorruptBatch(
+            "the batch header and the Kafka batch inside have different first sequence numbers",
+            field=f"{field}.header.first_sequence",
+        )
+
+
+_MARKER_KEY = struct.Struct(">hh")
+"""The key of a control record: its version, and 0 for an abort or 1 for a commit."""
+_MARKER_VALUE = struct.Struct(">hi")
+"""The value of a control record: its version and the coordinator's epoch."""
+
+
+def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int, *, commit: bool) -> bytes:
+    """Build the payload of a Kafka control batch, the marker that commits or aborts a transaction."""
+    fixed = _FIXED.pack(_TRANSACTIONAL | _CONTROL, 0, wall_ms, wall_ms, producer_id, epoch, -1, 1)
+    body = [b"\0", _zigzag(0), _zigzag(0)]
+    _put(body, _MARKER_KEY.pack(0, commit))
+    _put(body, _MARKER_VALUE.pack(0, coordinator % 2**31))
+    body.append(_zigzag(0))
+    joined = b"".join(body)
+    return fixed + _zigzag(len(joined)) + joined
+
+
+def length(payload: bytes) -> int:
+    """Return the size that a stored batch declares in Kafka's ``batchLength`` field, to compare with the size limit.
+
+    Kafka's default limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a
+    batch that fits Kafka's limit also fits raftmq's.
+    """
+    return len(payload) + PREFIX_BYTES - _LENGTH_FROM
+
+
+# -- for readers that do not speak Kafka's protocol -----------------------------------------------------------------
+
+
+def record_set(payload: bytes, count: int, *, keeps_nulls: bool = False) -> types_pb2.RecordSet:
+    """Return the records of a stored Kafka batch.
+
+    With `keeps_nulls`, headers without a value and the timestamps 0 and -1 are marked, so that ``write_batch`` restores
+    them. The choice is stored with each batch, because all replicas must compact it to the same bytes.
+
+    Raises CorruptBatch if there are not `count` records, or if they would inflate to more than RAW_SIZE_MAX.
+    """
+    attributes, _, first_ms, last_ms, *_ = _FIXED.unpack_from(payload)
+    body = _inflate(attributes & _CODEC_BITS, payload[_FIXED.size :])
+    found = types_pb2.RecordSet()
+    add, at = found.records.add, 0
+    by_log = attributes & _LOG_APPEND_TIME
+    try:
+        for _ in range(count):
+            _, at = _signed(body, at)
+            delta_ms, at = _signed(body, at + 1)  # one byte of attributes, which mean nothing
+            _, at = _signed(body, at)
+            key, at = _bytes(body, at)
+            value, at = _bytes(body, at)
+            at_ms = last_ms if by_log else first_ms + delta_ms
+            record = add(key=key, value=value, timestamp_ms=max(at_ms, 0))
+            if at_ms <= 0 and keeps_nulls:
+                record.kafka_timestamp_ms = max(at_ms, NO_TIMESTAMP)
+            headers, at = _signed(body, at)
+            for _ in range(headers):
+                name, at = _bytes(body, at)
+                content, at = _bytes(body, at)
+                header = record.headers.add(name=(name or b"").decode("utf-8", "replace"), value=content or b"")
+                if content is None and keeps_nulls:
+                    header.no_value = True
+    except (IndexError, ValueError):
+        raise CorruptBatch("the records of a Kafka batch cannot be read") from None
+    if at != len(body):
+        raise CorruptBatch(f"a Kafka batch has {len(body) - at} extra bytes after its {count} records")
+    return found
+
+
+def first_without_key(payload: bytes, count: int) -> int | None:
+    """Return the position of the first record without a key in a stored Kafka batch, or None if all have one.
+
+    This builds no record objects. Raises CorruptBatch if there are not `count` records.
+    """
+    body = _inflate(_FIXED.unpack_from(payload)[0] & _CODEC_BITS, payload[_FIXED.size :])
+    at = 0
+    try:
+        for position in range(count):
+            size, at = _signed(body, at)
+            following = at + size
+            _, at = _signed(body, at + 1)  # one byte of attributes, then the time
+            _, at = _signed(body, at)
+            key_size, at = _signed(body, at)
+            if key_size < 0:
+                return position
+            if not at + key_size <= following <= len(body):
+                raise ValueError
+            at = following
+    except (IndexError, ValueError):
+        raise CorruptBatch("the records of a Kafka batch cannot be read") from None
+    return None
+
+
+def _signed(data: bytes, at: int) -> tuple[int, int]:
+    """Read a zigzag varint, and return it with the position after it."""
+    byte = data[at]
+    if byte < 0x80:
+        return byte >> 1 ^ -(byte & 1), at + 1
+    value, shift = byte & 0x7F, 7
+    while shift < 70:
+        at += 1
+        byte = data[at]
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value >> 1 ^ -(value & 1), at + 1
+        shift += 7
+    raise ValueError("a varint is longer than 64 bits")
+
+
+def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    size, at = _signed(data, at)
+    if size < 0:
+        return None, at
+    if at + size > len(data):
+        raise ValueError("a length-prefixed field of a Kafka record is truncated")
+    return data[at : at + size], at + size
+
+
+def _inflated(stream: Any, data: bytes) -> bytes:
+    """Decompress `data` with `stream`, a new zlib or lz4 decompressor."""
+    raw = bytes(stream.decompress(data, RAW_SIZE_MAX + 1))
+    if len(raw) <= RAW_SIZE_MAX and not stream.eof:
+        raise EOFError
+    return raw
+
+
+def _unsnappy(data: bytes) -> bytes:
+    if not data.startswith(_SNAPPY_FRAMES):
+        return _unsnappy_block(data, RAW_SIZE_MAX)
+    blocks, at, left = [], _SNAPPY_FRAMES_FROM, RAW_SIZE_MAX
+    while at < len(data):
+        size = int.from_bytes(data[at : at + 4], "big")
+        blocks.append(_unsnappy_block(data[at + 4 : at + 4 + size], left))
+        left -= len(blocks[-1])
+        at += 4 + size
+    return b"".join(blocks)
+
+
+def _unsnappy_block(block: bytes, limit: int) -> bytes:
+    import cramjam  # 1.5 MB, for a codec that only some of Kafka's clients use
+
+    try:
+        if cramjam.snappy.decompress_raw_len(block) > limit:
+            raise CorruptBatch(f"the records decompress to more than {RAW_SIZE_MAX} bytes")
+        return bytes(cramjam.snappy.decompress_raw(block))
+    except cramjam.DecompressionError as error:
+        raise RuntimeError(error) from None  # the error type that lz4 raises
+
+
+def _unzstd(data: bytes) -> bytes:
+    with zstandard.ZstdDecompressor(max_window_size=RAW_SIZE_MAX).stream_reader(data) as stream:
+        return stream.read(RAW_SIZE_MAX + 1)
+
+
+_INFLATE: tuple[Callable[[bytes], bytes], ...] = (
+    bytes,
+    lambda data: _inflated(zlib.decompressobj(wbits=31), data),
+    _unsnappy,
+    lambda data: _inflated(lz4.frame.LZ4FrameDecompressor(), data),
+    _unzstd,
+)
+"""The decompressors, indexed by Kafka's codec number. All but the first return at most RAW_SIZE_MAX + 1 bytes."""
+
+
+def _inflate(codec: int, data: bytes) -> bytes:
+    try:
+        raw = _INFLATE[codec](data)
+    except (zlib.error, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
+        raise CorruptBatch("the records of a Kafka batch cannot be decompressed") from None
+    if len(raw) > RAW_SIZE_MAX:
+        raise CorruptBatch(f"the records decompress to more than {RAW_SIZE_MAX} bytes")
+    return raw
+
+
+# -- for Kafka's clients ---------------------------------------------------------------------------------------------
+
+
+def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool = False) -> bytes:
+    """Encode a stored batch for Kafka clients.
+
+    `records` holds its records, or is None if the batch is already in Kafka's format. `by_log` stamps the records with
+    LogAppendTime instead of the producer's time.
+    """
+    payload = stored.records if records is None else _payload(stored, records)
+    if by_log:
+        attributes, last_delta, first_ms, _, *others = _FIXED.unpack_from(payload)
+        fixed = _FIXED.pack(attributes | _LOG_APPEND_TIME, last_delta, first_ms, stored.append_time_ms, *others)
+        payload = fixed + payload[_FIXED.size :]
+    return (
+        _PREFIX.pack(
+            stored.base_offset,
+            length(payload),
+            min(stored.leader_epoch, EPOCH_MAX),
+            MAGIC,
+            stored.header.crc32c if records is None and not by_log else crc32c(payload),
+        )
+        + payload
+    )
+
+
+def write_gap(end: int, leader_epoch: int) -> bytes:
+    """Build an empty Kafka batch with last offset `end` - 1, so that consumers skip offsets without records.
+
+    It moves a client's position to `end`, past offsets whose records were removed by log compaction. Kafka keeps such a
+    batch at the end of a compacted log for the same purpose.
+    """
+    payload = _FIXED.pack(0, 0, -1, -1, -1, -1, -1, 0)
+    return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
+
+
+def timestamp_of(record: types_pb2.Record, append_time_ms: int) -> int:
+    """Return the timestamp that Kafka clients see. It is the append time if the producer has given none."""
+    if record.timestamp_ms:
+        return record.timestamp_ms
+    if record.HasField("kafka_timestamp_ms"):
+        return NO_TIMESTAMP if record.kafka_timestamp_ms else 0
+    return record.source_append_time_ms or append_time_ms
+
+
+def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:
+    """Encode the records as an uncompressed Kafka payload.
+
+    The producer id is included only for a transactional batch, since readers compare it with the aborted transactions.
+    """
+    first_ms = stored.header.first_timestamp_ms or stored.append_time_ms
+    highest_ms, delta = NO_TIMESTAMP, 0
+    parts: list[bytes] = []
+    for position, record in enumerate(found.records):
+        delta = record.offset_delta if record.HasField("offset_delta") else position
+        at_ms = record.timestamp_ms or timestamp_of(record, stored.append_time_ms)
+        highest_ms = max(highest_ms, at_ms)
+        body = [b"\0", _zigzag(at_ms - first_ms), _zigzag(delta)]
+        _put(body, record.key if record.HasField("key") else None)
+        _put(body, record.value if record.HasField("value") else None)
+        body.append(_zigzag(len(record.headers)))
+        for header in record.headers:
+            _put(body, header.name.encode())
+            _put(body, header.value or (None if header.no_value else b""))
+        joined = b"".join(body)
+        parts += (_zigzag(len(joined)), joined)
+    attributes, producer, epoch = 0, -1, -1
+    if stored.header.flags & _HEADER_TRANSACTIONAL:
+        attributes, producer, epoch = _TRANSACTIONAL, stored.header.producer_id, stored.header.producer_epoch
+    fixed = _FIXED.pack(attributes, delta, first_ms, highest_ms, producer, epoch, -1, len(found.records))
+    return fixed + b"".join(parts)
+
+
+def _put(out: list[bytes], value: bytes | None) -> None:
+    if value is None:
+        out.append(b"\1")  # a length of -1
+    else:
+        out += (_zigzag(len(value)), value)
+
+
+def _zigzag(value: int) -> bytes:
+    return varint(value << 1 if value >= 0 else ~(value << 1))

@@ -1,0 +1,205 @@
+"""The state machine of a transaction coordinator, which applies its committed log in order.
+
+As with consumer groups, the log is not needed once it is applied, because the derived state contains all its effects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftmq.common.ids import LogIndex, ProducerId, WallMs
+from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.core.transactions import commands, transaction
+from raftmq.core.transactions.commands import Change
+from raftmq.core.transactions.transaction import End, Moment, State, Transaction
+from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTransaction
+from raftmq.internal.v1 import storage_pb2, transactions_pb2
+
+APPLIED_KEY = b""
+IDS_MAX = 100_000
+"""The maximum number of transactional ids per coordinator. Every replica holds them in memory."""
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+Result = RaftmqError | Transaction | None
+"""The result of a change: an error, the new state of the id, or None if the id was forgotten."""
+
+
+class TransactionsMachine(StateMachine):
+    """The state machine that holds the transactional ids of one transaction coordinator.
+
+    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.transactions: dict[str, Transaction] = {}
+        """The transactions, keyed by transactional id."""
+        self.unsettled: dict[str, None] = {}
+        """The ids whose transaction is open, or has participants that have not confirmed its outcome, oldest first."""
+        self._dirty: set[str] = set()
+        self._taken_index = LogIndex(0)
+
+    # -- rows ------------------------------------------------------------------------------------------------------
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        for kind, key, value in stored:
+            if kind is StateKind.TRANSACTION:
+                self._put(key.decode(), _decode(value))
+                continue
+            assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of transactions: {kind!r} {key!r}"
+            applied = parse_strictly(storage_pb2.AppliedRow, value)
+            self.applied_index = self._taken_index = LogIndex(applied.applied_index)
+            self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
+            self.raft_start = LogIndex(max(1, applied.raft_start))
+        assert self.applied_index > 0 or not self.transactions, "transactions without an applied row"
+        self._dirty.clear()
+
+    def take_rows(self) -> list[StateRow]:
+        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
+        if self._taken_index == self.applied_index:
+            return []
+        self._taken_index = self.applied_index
+        taken: list[StateRow] = [self._applied_row()]
+        for name, key in sorted((name, name.encode()) for name in self._dirty):
+            known = self.transactions.get(name)
+            taken.append((StateKind.TRANSACTION, key, None if known is None else _encode(known)))
+        self._dirty.clear()
+        return taken
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        rows = sorted((name.encode(), known) for name, known in self.transactions.items())
+        return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(known)) for key, known in rows)]
+
+    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
+        )
+        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
+
+    # -- applying --------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: LogEntry) -> list[Result]:
+        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
+        assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
+        if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
+        if entry.kind is EntryKind.DATA or entry.base_offset:
+            raise poison(entry, "holds records, which are not allowed in a transaction coordinator's log")
+        command = None
+        if entry.kind is EntryKind.COMMAND:
+            try:
+                command = commands.decode(entry.inline, entry.version)
+            except PoisonEntry as error:
+                raise poison(entry, f"holds {error}") from None
+        # Nothing below can fail.
+        results: list[Result] = []
+        now = Moment(entry.log_tick, entry.wall_ms)
+        match command:
+            case commands.Trim(index):
+                self.raft_start = max(self.raft_start, min(index, entry.index))
+            case commands.Changes(changes):
+                results = [self._change(name, change, now) for name, change in changes]
+        self.applied_index = entry.index
+        self.log_tick = entry.log_tick
+        self.wall_ms = WallMs(entry.wall_ms)
+        return results
+
+    def decide(self, name: str, change: Change, now: Moment) -> Transaction | None:
+        """Return the state of a transactional id after `change`, without applying it, or None if the id would be
+        dropped.
+
+        Raises an error if the change is rejected.
+        """
+        known = self.transactions.get(name)
+        match change:
+            case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
+                if known is None and len(self.transactions) >= IDS_MAX:
+                    raise PreconditionFailed(
+                        f"the transaction coordinator has reached the limit of {IDS_MAX} transactional ids", field="id"
+                    )
+                return transaction.take_over(
+                    known, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
+                )
+            case commands.Forget(unused_since):
+                is_over = known is not None and known.state not in (State.OPEN, State.COMMITTING, State.ABORTING)
+                return None if known is None or (is_over and known.used_tick <= unused_since) else known
+        if known is None:
+            raise UnknownTransaction(f"there is no transactional id {name}", field="transaction")
+        match change:
+            case commands.Enlist(producer_id, epoch, partitions, groups):
+                return transaction.enlist(known, producer_id, epoch, partitions, groups, now)
+            case commands.End(producer_id, epoch, commit, new_id, keep_epoch, numbered):
+                number = transaction.next_number(known, may_begin=numbered) if keep_epoch else 0
+                asked = End(ProducerId(producer_id), epoch, commit, epoch, number)
+                return transaction.end(known, asked, new_id, now, keep_epoch=keep_epoch)
+            case commands.Abort(new_id, producer_id, epoch):
+                is_meant = not producer_id or known.is_of(producer_id, epoch)
+                return transaction.abort(known, new_id, now) if is_meant else known
+            case commands.Finish(producer_id, epoch, number):
+                last = known.ended
+                is_last = last is not None and last.is_of(producer_id, epoch) and last.number == number
+                return transaction.finish(known, last, now) if last is not None and is_last else known
+
+    def _change(self, name: str, change: Change, now: Moment) -> Result:
+        """Apply one change. A rejected change leaves the state as it was."""
+        try:
+            after = self.decide(name, change, now)
+        except RaftmqError as error:
+            return error
+        if after is None:
+            if self.transactions.pop(name, None) is not None:
+                self._dirty.add(name)
+        elif self.transactions.get(name) is not after:
+            self._put(name, after)
+        return after
+
+    def _put(self, name: str, after: Transaction) -> None:
+        self.transactions[name] = after
+        self._dirty.add(name)
+        if after.state is State.OPEN or after.state.is_ending:
+            self.unsettled.setdefault(name)
+        else:
+            self.unsettled.pop(name, None)
+
+
+def _encode(known: Transaction) -> bytes:
+    row = transactions_pb2.TransactionRow(
+        producer_id=known.producer_id,
+        producer_epoch=known.epoch,
+        state=known.state,
+        timeout_ms=known.timeout_ms,
+        partitions=[key_to_proto(key) for key in sorted(known.partitions)],
+        groups=sorted(known.groups),
+        started_tick=known.started_tick,
+        started_ms=known.started_ms,
+        used_tick=known.used_tick,
+    )
+    if (last := known.ended) is not None:
+        row.ended.producer_id, row.ended.producer_epoch = last.producer_id, last.epoch
+        row.ended.commit, row.ended.epoch_after, row.ended.number = last.commit, last.epoch_after, last.number
+    return row.SerializeToString()
+
+
+def _decode(value: bytes) -> Transaction:
+    """Decode a transaction row. Raises ValueError if it is invalid."""
+    row = parse_strictly(transactions_pb2.TransactionRow, value)
+    ended = None
+    if row.HasField("ended"):
+        last = row.ended
+        ended = End(ProducerId(last.producer_id), last.producer_epoch, last.commit, last.epoch_after, last.number)
+    return Transaction(
+        ProducerId(row.producer_id),
+        row.producer_epoch,
+        row.timeout_ms,
+        State(row.state),
+        frozenset(map(key_from_proto, row.partitions)),
+        frozenset(row.groups),
+        row.started_tick,
+        row.started_ms,
+        row.used_tick,
+        ended,
+    )

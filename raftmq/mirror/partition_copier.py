@@ -1,0 +1,142 @@
+"""Copies one partition, and checks that its source has not been truncated or recreated."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from contextlib import aclosing
+
+from raftmq.common.health.types import TopicDescription
+from raftmq.core.records.kafka_batch import timestamp_of
+from raftmq.errors import MirrorFenced, RaftmqError, UnexpectedOffset
+from raftmq.mirror.batch_builder import pack, parse_record
+from raftmq.mirror.destination import Destination, LastRecord
+from raftmq.mirror.rpc_helpers import is_transient
+from raftmq.mirror.source import Bounds, MirrorError, Slice, Source, SourceChanged, SourceTopic, Warn
+from raftmq.v1 import types_pb2
+
+RETRY_S = 0.2
+
+
+class PartitionCopier:
+    """Copies a source partition to the partition with the same number in a mirrored topic.
+
+    After any failure it starts over from what the destination holds, exactly as a new process would. It then reads the
+    last copied record from the source again. If the source was truncated and has grown since, that record differs.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        destination: Destination,
+        source_topic: SourceTopic,
+        topic: TopicDescription,
+        partition: int,
+        warn: Warn,
+        *,
+        skip_deleted: bool = False,
+    ) -> None:
+        self.source_topic = source_topic
+        self.position: int | None = None
+        """Everything before this offset is committed in the destination. It is None until that is known."""
+        self.source_end = 0
+        self.copied_records = 0
+        self._source = source
+        self._destination = destination
+        self._topic = topic
+        self._partition = partition
+        self._warn = warn
+        self._skip_deleted = skip_deleted
+        self._name = f"{topic.name}/{partition}"
+
+    @property
+    def lag(self) -> int:
+        return max(0, self.source_end - (self.position or 0))
+
+    async def run(self) -> None:
+        """Copy records until the topic is promoted. Raises MirrorError, or a RaftmqError that is not transient."""
+        while True:
+            try:
+                await self._copy()
+            except MirrorFenced:
+                return
+            except UnexpectedOffset:
+                pass  # a retried append had succeeded, or a second mirror is running
+            except RaftmqError as error:
+                if not is_transient(error):
+                    raise
+                self._warn(f"copying {self._name} is interrupted, retrying: {error.message}")
+            await asyncio.sleep(RETRY_S)
+
+    async def _copy(self) -> None:
+        topic, partition = self._topic, self._partition
+        copied = (await self._destination.bounds(topic.name, topic.topic_id, [partition]))[partition]
+        self.position = copied.end
+        last = await self._destination.last_record(topic, partition, copied)
+        if last is not None and last.offset >= copied.end:
+            return  # a second mirror has appended meanwhile
+        bounds = (await self._source.bounds(self.source_topic, [partition]))[partition]
+        self.source_end = bounds.end
+        if bounds.end < copied.end:
+            raise SourceChanged(
+                topic.name,
+                f"the source of {self._name} was truncated: it ends at offset {bounds.end}, but it had been copied up "
+                f"to offset {copied.end}",
+            )
+        if last is not None and last.offset < bounds.start:
+            last = None
+        if copied.end < bounds.start:
+            self._expect_no_loss(copied, bounds)
+            held = await self._source.held_messages(self.source_topic, partition, copied.end, bounds.start)
+            if held.records:
+                await self._append(held)
+        first = max(copied.end, bounds.start) if last is None else last.offset
+        async with aclosing(self._source.read(self.source_topic, partition, first)) as slices:
+            async for found in slices:
+                if last is not None and found.end > last.offset:
+                    self._expect_same(last, found)
+                    last = None
+                await self._append(found)
+
+    def _expect_no_loss(self, copied: Bounds, bounds: Bounds) -> None:
+        """Raise MirrorError if the source has deleted records that the mirrored topic should have."""
+        if copied.end == 0 or self.source_topic.deletes_acknowledged:
+            return
+        loss = f"the source of {self._name} deleted offsets {copied.end} to {bounds.start - 1} before they were copied"
+        if not self._skip_deleted:
+            raise MirrorError(loss, "--skip-deleted continues without them; a longer retention prevents this")
+        self._warn(loss)
+
+    def _expect_same(self, last: LastRecord, found: Slice) -> None:
+        """Raise SourceChanged if the last copied record is missing or different in the source.
+
+        A missing record is accepted if log compaction may have removed it.
+        """
+        at = bisect_left(found.offsets, last.offset)
+        if at < len(found.offsets) and found.offsets[at] == last.offset:
+            if _content(parse_record(found.records[at])) == _content(last.record):
+                return
+        elif self.source_topic.is_compacted:
+            return
+        raise SourceChanged(
+            self._topic.name,
+            f"the source of {self._name} was truncated or recreated: it no longer has the record that was copied from "
+            f"offset {last.offset}",
+        )
+
+    async def _append(self, found: Slice) -> None:
+        assert self.position is not None
+        self.source_end = max(self.source_end, found.end)
+        for append in pack(found, self.position):
+            await self._destination.append(self._topic, self._partition, append, self.source_end)
+            self.position = append.end_offset
+            self.copied_records += 0 if append.batch is None else append.batch.header.count
+
+
+def _content(record: types_pb2.Record) -> tuple[object, ...]:
+    """Return the key, value, headers and timestamp by which a copied record is compared with its source.
+
+    The timestamp is in seconds, because log compaction rounds append times.
+    """
+    headers = [(header.name, header.value) for header in record.headers]
+    return record.key, record.value, headers, timestamp_of(record, 0) // 1000

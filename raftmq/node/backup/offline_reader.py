@@ -1,0 +1,130 @@
+"""Reads the data directory of one stopped node for a backup, for the case that the other disks are lost.
+
+This disk may lack records that the other replicas had acknowledged without it, and may hold records that were not
+acknowledged yet. The backup contains the log of this disk up to its end, unacknowledged records included.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset
+from raftmq.core.raft.types import SnapshotMeta
+from raftmq.core.records.compacted_segment import ROW
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.state_machine_factory import machine_of
+from raftmq.errors import UnknownPartition
+from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
+from raftmq.node.io_interfaces import (
+    ReplicaRow,
+    SnapshotEntries,
+    SnapshotHead,
+    SnapshotSegment,
+    StateKind,
+    StorageRefused,
+)
+from raftmq.node.replica.compaction.segment import read_part
+from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
+from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
+from raftmq.node.storage.data_directory import DataDirectory
+from raftmq.node.storage.keys import Family, node_key
+from raftmq.node.storage.log_reader import StoredLogs
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_wrapper import Database
+from raftmq.node.storage.startup_verification import read_replicas
+from raftmq.node.transport.snapshot_codec import encode_part
+
+PART_BYTES = 1024 * 1024
+
+
+class DiskSource:
+    """Reads a stopped node's data directory as the source of a backup (``job.Source``), without modifying it."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._logs = StoredLogs(database)
+        self._rows = {row.group: row for row in read_replicas(database)}
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster. Raises StorageRefused if the disk belongs to none."""
+        value = self._database.get(Family.NODE, node_key(FORMATION_KEY))
+        if value is None:
+            raise StorageRefused("this disk has never belonged to a cluster, so there is nothing to back up")
+        return Formation.decode(value).cluster_id
+
+    async def log_end(self, group_id: int) -> int:
+        """Return the index of the last log entry of a Raft group. Raises UnknownPartition if this disk has no entries
+        of that group.
+        """
+        return self._end(self._row(group_id)).index
+
+    async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
+        row = self._row(group_id)
+        expect_metadata_entry(row, LogIndex(first))
+        entries = self._logs.read_entries(row.generation, LogIndex(first), LogIndex(last), PART_BYTES)
+        return encode_part(SnapshotEntries(tuple(entries))).SerializeToString(), row.raft_start
+
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+        """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
+        For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
+        row = self._row(group_id)
+        end, machine = self._end(row), machine_of(row.group, row.kind)
+        machine.restore(
+            [(kind, key, value) for kind in StateKind for key, value in self._logs.state(row.generation, kind)]
+        )
+        for entry in self._logs.scan_headers(row.generation, LogIndex(machine.applied_index + 1)):
+            machine.apply(entry)
+        _, membership = row.memberships[-1]
+        meta = SnapshotMeta(end.index, end.term, membership)
+        (base,) = self._logs.held_values(row.generation, [ROW])
+        head = SnapshotHead(meta, end.chain, row.raft_start, row.anchor, row.raft_start, base or b"")
+        yield encode_part(head).SerializeToString()
+        for part in OutgoingSnapshot(row.generation, head, machine.all_rows()).ending():
+            yield encode_part(part).SerializeToString()
+        if base is None and group_id != CONTROLLER_GROUP:
+            return
+        offset, index = Offset(0), row.raft_start
+        while records := read_part(self._logs, row.generation, offset, PART_BYTES):
+            offset = Offset(records[-1][0] + 1)
+            yield encode_part(SnapshotSegment(records)).SerializeToString()
+        while index <= end.index:
+            entries = self._logs.read_entries(row.generation, index, end.index, PART_BYTES)
+            index = LogIndex(entries[-1].index + 1)
+            yield encode_part(SnapshotEntries(tuple(entries))).SerializeToString()
+
+    async def learn(self, node_ids: Sequence[int]) -> None:
+        """Do nothing. A stopped node's disk is the only source, so there are no other nodes to look up."""
+
+    def _row(self, group_id: int) -> ReplicaRow:
+        row = self._rows.get(GroupId(group_id))
+        if row is None:
+            raise UnknownPartition(f"this disk has no replica of group {group_id}")
+        return row
+
+    def _end(self, row: ReplicaRow) -> LogEntry:
+        last = deque(self._logs.scan_headers(row.generation, row.raft_start), maxlen=1)
+        if not last:
+            raise UnknownPartition(f"the replica of group {row.group} on this disk is empty")
+        return last[0]
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[DiskSource]:
+    """Open the data directory of a stopped node. Raises StorageRefused, StorageError."""
+    if not path.is_dir():
+        raise StorageRefused(f"there is no directory {path}")
+    directory = DataDirectory(path, create=False)
+    try:
+        if not directory.has_database:
+            raise StorageRefused(f"{path} is not a node's data directory: it contains no database")
+        database = Database(directory.database, Tuning(), create=False, read_only=True)
+        try:
+            yield DiskSource(database)
+        finally:
+            database.close(flush=False)
+    finally:
+        directory.release()

@@ -1,0 +1,281 @@
+"""The Access service: logins, users, passwords, access keys and ACL rules.
+
+Changes to users and rules go through the controller leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from operator import attrgetter
+from typing import Any
+
+from raftmq.common.auth.access_keys import new_key_id, secret_of
+from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
+from raftmq.common.auth.authentication import Authenticator, SignedIn
+from raftmq.common.auth.scram import MECHANISMS, Verifier
+from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.common.protobuf_conversion import from_message
+from raftmq.core.metadata.acls import add_rules, remove_rules
+from raftmq.core.metadata.users import (
+    SECRET_BYTES,
+    AccessKeyMade,
+    Users,
+    alter_verifiers,
+    check_name,
+    delete_user,
+    end_session,
+    make_key,
+    set_user,
+    withdraw_key,
+)
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, Unauthenticated
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    MethodHandler,
+    StreamHandler,
+    Target,
+    by_controller,
+)
+from raftmq.node.broker.dispatch.streaming_rpc import Stream
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.net.listener_info import current_listener
+from raftmq.v1 import access_pb2, rules_pb2
+
+CATCH_UP_MS = 500
+RULES_MAX = 1_000
+"""Maximum number of rules in one request."""
+LOGIN_TIMEOUT_S = 20.0
+"""Time allowed for both client messages of a login. Computing the proof takes a second on a slow machine."""
+
+
+class AccessService:
+    def __init__(
+        self,
+        view: MetadataView,
+        authenticator: Authenticator,
+        authorizer: Authorizer | None,
+        authorities: Callable[[], bytes],
+    ) -> None:
+        """Create the service. `authorities` returns the trusted client CA certificates as PEM, or b"" without TLS."""
+        self._view = view
+        self._authenticator = authenticator
+        self._authorizer = authorizer
+        self._authorities = authorities
+
+    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
+        return {
+            "Access.Login": StreamHandler(self.login),
+            "Access.Logout": by_controller(self.logout, token="token"),  # noqa: S106  the name of a field
+            "Access.WhoAmI": MethodHandler(self.who_am_i, reads=True),
+            "Access.SetUser": by_controller(self.set_user, name="user"),
+            "Access.AlterScramCredentials": by_controller(self.alter_scram_credentials, name="user"),
+            "Access.DeleteUser": by_controller(self.delete_user, name="user"),
+            "Access.ListUsers": MethodHandler(self.list_users, reads=True),
+            "Access.CreateAccessKey": by_controller(self.create_key, user="user"),
+            "Access.DeleteAccessKey": by_controller(self.delete_key, key_id="access key"),
+            "Access.ListAccessKeys": MethodHandler(self.list_keys, reads=True),
+            "Access.AddRules": MethodHandler(self.add_rules, reads=False, target=_rules_target),
+            "Access.RemoveRules": MethodHandler(self.remove_rules, reads=False, target=_rules_target),
+            "Access.ListRules": MethodHandler(self.list_rules, reads=True),
+        }
+
+    # -- logins ------------------------------------------------------------------------------------------------------
+
+    async def login(self, _calls: CallDispatcher, stream: Stream) -> None:
+        """Serve a login, which consists of two client messages and a response to each."""
+        try:
+            async with asyncio.timeout(LOGIN_TIMEOUT_S) as limit:
+                await stream.unless_ended(self._login(stream))
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise DeadlineExceeded(
+                f"the client did not finish the login within {LOGIN_TIMEOUT_S:g} s", outcome=Outcome.NOT_APPLIED
+            ) from None
+
+    async def _login(self, stream: Stream) -> None:
+        requests = stream.requests()
+        first = await _next(requests)
+        await self._view.until_replayed(CallContext.starting(DECISION_LIMIT_MS, stream.caller))
+        # A user who was just added through another node must be able to log in on this node at once.
+        await self._view.controller.catch_up(CATCH_UP_MS)
+        if first.mechanism == BY_CERTIFICATE:
+            data, signed_in = await self._by_certificate(requests, stream)
+        else:
+            challenge, finish = self._authenticator.begin(first.mechanism, first.data, stream.address)
+            await stream.send(access_pb2.LoginResponse(data=challenge))
+            data, signed_in = finish((await _next(requests)).data)
+        session = access_pb2.Session(user=signed_in.caller.name, token=signed_in.token)
+        session.expires_at.FromSeconds(signed_in.expires_s)
+        await stream.send(access_pb2.LoginResponse(data=data, session=session))
+
+    async def _by_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, SignedIn]:
+        from raftmq.common.auth.certificate_login import check_assertion  # slow to import, and seldom needed
+
+        authorities = self._authorities()
+        if not authorities:
+            raise Unauthenticated("this node does not use TLS, so it has no trusted CA certificates")
+        challenge = secrets.token_urlsafe(24)
+        await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
+        shown = (await _next(requests)).data
+        name, until_s = check_assertion(shown, authorities, challenge, current_listener.get().user_name_from)
+        if not self._view.controller.image.users.secret:  # no user was ever added
+            await self._view.controller.ensure_secret(DECISION_LIMIT_MS)
+        return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)
+
+    async def logout(self, request: access_pb2.LogoutRequest, context: CallContext) -> access_pb2.LogoutResponse:
+        """End the session of a token. Holding the token is enough, and logging out twice is not an error."""
+        try:
+            session = self._authenticator.session(request.token)
+        except Unauthenticated:
+            pass
+        else:
+            now_s = int(time.time())
+            await self._view.decide(lambda image: end_session(image, session.name, session.expires_s, now_s), context)
+        return access_pb2.LogoutResponse(header=self._view.controller_header())
+
+    async def who_am_i(self, _request: access_pb2.WhoAmIRequest, context: CallContext) -> access_pb2.WhoAmIResponse:
+        return access_pb2.WhoAmIResponse(header=self._view.controller_header(), user=context.caller.name)
+
+    # -- users -------------------------------------------------------------------------------------------------------
+
+    async def set_user(self, request: access_pb2.SetUserRequest, context: CallContext) -> access_pb2.SetUserResponse:
+        verifiers = tuple(from_message(Verifier, verifier) for verifier in request.verifiers)
+        secret = secrets.token_bytes(SECRET_BYTES)
+        await self._view.decide(
+            lambda image: set_user(image, request.name, verifiers, secret, is_known=request.replace), context
+        )
+        return access_pb2.SetUserResponse(header=self._view.controller_header())
+
+    async def alter_scram_credentials(
+        self, request: access_pb2.AlterScramCredentialsRequest, context: CallContext
+    ) -> access_pb2.AlterScramCredentialsResponse:
+        verifiers = tuple(from_message(Verifier, verifier) for verifier in request.verifiers)
+        secret = secrets.token_bytes(SECRET_BYTES)
+        await self._view.decide(
+            lambda image: alter_verifiers(image, request.name, verifiers, request.deleted_mechanisms, secret), context
+        )
+        return access_pb2.AlterScramCredentialsResponse(header=self._view.controller_header())
+
+    async def delete_user(
+        self, request: access_pb2.DeleteUserRequest, context: CallContext
+    ) -> access_pb2.DeleteUserResponse:
+        await self._view.decide(lambda image: delete_user(image, request.name), context)
+        return access_pb2.DeleteUserResponse(header=self._view.controller_header())
+
+    async def list_users(
+        self, _request: access_pb2.ListUsersRequest, context: CallContext
+    ) -> access_pb2.ListUsersResponse:
+        await self._view.until_replayed(context)
+        known = self._view.controller.image.users
+        users = [access_pb2.User(name=name, scram_credentials=_credentials(known, name)) for name in known.names()]
+        return access_pb2.ListUsersResponse(header=self._view.controller_header(), users=users)
+
+    # -- access keys -------------------------------------------------------------------------------------------------
+
+    async def create_key(
+        self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
+    ) -> access_pb2.CreateAccessKeyResponse:
+        check_name(request.user, "user")
+        name, seed = await self._authenticator.seeds.for_new_keys()
+        key = AccessKeyMade(new_key_id(), request.user, name, int(time.time() * 1000))
+        await self._view.decide(lambda image: make_key(image, key), context)
+        return access_pb2.CreateAccessKeyResponse(
+            header=self._view.controller_header(),
+            key=_key_info(key, [name]),
+            secret=secret_of(seed, key.key_id, key.user),
+        )
+
+    async def delete_key(
+        self, request: access_pb2.DeleteAccessKeyRequest, context: CallContext
+    ) -> access_pb2.DeleteAccessKeyResponse:
+        await self._view.decide(lambda image: withdraw_key(image, request.key_id), context)
+        return access_pb2.DeleteAccessKeyResponse(header=self._view.controller_header())
+
+    async def list_keys(
+        self, request: access_pb2.ListAccessKeysRequest, context: CallContext
+    ) -> access_pb2.ListAccessKeysResponse:
+        await self._view.until_replayed(context)
+        seeds = list(await self._authenticator.seeds.by_name())
+        keys = (key for key in self._view.controller.image.users.keys.values() if request.user in ("", key.user))
+        listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
+        return access_pb2.ListAccessKeysResponse(header=self._view.controller_header(), keys=listed)
+
+    # -- rules -------------------------------------------------------------------------------------------------------
+
+    async def add_rules(self, request: rules_pb2.AddRulesRequest, context: CallContext) -> rules_pb2.AddRulesResponse:
+        rules = _rules_of(request)
+        await self._view.decide(lambda image: add_rules(image, rules), context)
+        return rules_pb2.AddRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
+
+    async def remove_rules(
+        self, request: rules_pb2.RemoveRulesRequest, context: CallContext
+    ) -> rules_pb2.RemoveRulesResponse:
+        rules = _rules_of(request)
+        await self._view.decide(lambda image: remove_rules(image, rules), context)
+        return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
+
+    def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
+        """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
+        users = self._view.controller.image.rules
+        keys = dict.fromkeys(rule.key for rule in wanted)
+        found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
+        return [rule_to_proto(rule) for rule in found if rule is not None]
+
+    async def list_rules(
+        self, request: rules_pb2.ListRulesRequest, context: CallContext
+    ) -> rules_pb2.ListRulesResponse:
+        await self._view.until_replayed(context)
+        authorizer, rules = self._authorizer, all_rules(self._view.controller.image.rules)
+        if not request.include_bindings:
+            rules = [rule for rule in rules if rule.resource in BASIC_RESOURCES]
+        return rules_pb2.ListRulesResponse(
+            header=self._view.controller_header(),
+            rules=[rule_to_proto(rule) for rule in rules if not request.user or rule.user in (request.user, EVERYONE)],
+            are_enforced=authorizer is not None,
+            administrators=() if authorizer is None else sorted(authorizer.permissions.administrators),
+        )
+
+
+def _credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
+    verifiers = (users.verifier(name, mechanism) for mechanism in MECHANISMS)
+    return [access_pb2.ScramCredential(mechanism=one.mechanism, iterations=one.iterations) for one in verifiers if one]
+
+
+def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
+    """Convert an access key to its API description.
+
+    `seeds` lists the names of this node's key derivation seeds in order.
+    """
+    info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
+    info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
+    info.created_at.FromMilliseconds(key.wall_ms)
+    return info
+
+
+def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
+    """Validate and convert the rules of a request."""
+    if not 1 <= len(request.rules) <= RULES_MAX:
+        raise InvalidArgument(
+            f"a request must have 1 to {RULES_MAX} rules, but has {len(request.rules)}", field="rules"
+        )
+    return [rule_from_proto(rule, f"rules[{position}]") for position, rule in enumerate(request.rules)]
+
+
+def _rules_target(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> Target:
+    _rules_of(request)
+    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+
+async def _next(requests: AsyncIterator[Any]) -> Any:
+    try:
+        return await anext(requests)
+    except StopAsyncIteration:
+        raise InvalidArgument("the client closed the stream before the login was complete") from None

@@ -1,0 +1,281 @@
+"""Operator calls that change or copy replicas: cluster operations, disaster recovery and backups."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Any
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
+from raftmq.core.metadata.events import OperationKind
+from raftmq.core.metadata.image import MetadataImage, OperationRecord
+from raftmq.core.metadata.move_estimates import Outlook
+from raftmq.errors import InvalidArgument, NotReady, UnknownPartition
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    MethodHandler,
+    StreamHandler,
+    Target,
+    by_controller,
+)
+from raftmq.node.broker.dispatch.streaming_rpc import Stream
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.controller.reassignment_driver import DryRunOperation, Operations
+from raftmq.node.controller.recovery import LostGroup, Recovery
+from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.transport.codec import NUMBER_MAX
+from raftmq.node.transport.snapshot_codec import encode_part
+from raftmq.v1 import backup_pb2, cluster_pb2
+
+_RESPONSES: dict[type[Any], type[Any]] = {
+    cluster_pb2.AddNodeRequest: cluster_pb2.AddNodeResponse,
+    cluster_pb2.DrainNodeRequest: cluster_pb2.DrainNodeResponse,
+    cluster_pb2.RemoveNodeRequest: cluster_pb2.RemoveNodeResponse,
+    cluster_pb2.RepairNodeRequest: cluster_pb2.RepairNodeResponse,
+    cluster_pb2.MoveReplicaRequest: cluster_pb2.MoveReplicaResponse,
+    cluster_pb2.BalanceRequest: cluster_pb2.BalanceResponse,
+}
+
+
+class OperationService:
+    """The operation and recovery methods of the Cluster service.
+
+    The controller leader drives operations and knows what they are waiting for. Any surviving node can run a recovery,
+    because there may be no leader at all.
+    """
+
+    def __init__(self, view: MetadataView, operations: Operations, recovery: Recovery) -> None:
+        self._view = view
+        self._operations = operations
+        self._recovery = recovery
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Cluster.AddNode": by_controller(self.begin, node_id="node"),
+            "Cluster.DrainNode": by_controller(self.begin, node_id="node"),
+            "Cluster.RemoveNode": by_controller(self.begin, node_id="node"),
+            "Cluster.RepairNode": by_controller(self.begin, node_id="node"),
+            "Cluster.MoveReplica": MethodHandler(self.begin, reads=False, target=_move_target),
+            "Cluster.Balance": by_controller(self.begin),
+            "Cluster.ListOperations": by_controller(self.list_operations, reads=True),
+            "Cluster.GetOperation": by_controller(self.get_operation, reads=True, operation_id="operation"),
+            "Cluster.CancelOperation": by_controller(self.cancel_operation, operation_id="operation"),
+            "Cluster.Recover": MethodHandler(self.recover, reads=False),
+        }
+
+    async def begin(self, request: Any, context: CallContext) -> Any:
+        """Start an operation, or only describe it in a dry run."""
+        operations, validate_only = self._operations, request.validate_only
+        timeout_ms = context.within(DECISION_LIMIT_MS)
+        match request:
+            case cluster_pb2.AddNodeRequest(node_id=node, peer_host=host, peer_port=port):
+                begun = operations.add_node(NodeId(node), host, port, timeout_ms, validate_only=validate_only)
+            case cluster_pb2.DrainNodeRequest(node_id=node):
+                begun = operations.drain_node(NodeId(node), timeout_ms, validate_only=validate_only)
+            case cluster_pb2.RemoveNodeRequest(node_id=node):
+                begun = operations.remove_node(NodeId(node), timeout_ms, validate_only=validate_only)
+            case cluster_pb2.RepairNodeRequest(node_id=node):
+                begun = operations.repair_node(NodeId(node), timeout_ms, validate_only=validate_only)
+            case cluster_pb2.BalanceRequest():
+                begun = operations.balance(timeout_ms, validate_only=validate_only)
+            case _:
+                source, target = NodeId(request.from_node_id), NodeId(request.to_node_id)
+                begun = operations.move_replica(
+                    request.topic, request.partition, source, target, timeout_ms, validate_only=validate_only
+                )
+        operation = self._described(await begun)
+        if validate_only:
+            operation.ClearField("operation_id")
+            if not operation.HasField("ended"):
+                operation.ClearField("reason")
+        return _RESPONSES[type(request)](header=self._view.controller_header(), operation=operation)
+
+    async def list_operations(
+        self, _request: cluster_pb2.ListOperationsRequest, _context: CallContext
+    ) -> cluster_pb2.ListOperationsResponse:
+        known = [self._described(operation) for _, operation in sorted(self._view.controller.image.operations.items())]
+        return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=known)
+
+    async def get_operation(
+        self, request: cluster_pb2.GetOperationRequest, _context: CallContext
+    ) -> cluster_pb2.GetOperationResponse:
+        operation = self._described(self._operations.get(request.operation_id))
+        return cluster_pb2.GetOperationResponse(header=self._view.controller_header(), operation=operation)
+
+    async def cancel_operation(
+        self, request: cluster_pb2.CancelOperationRequest, context: CallContext
+    ) -> cluster_pb2.CancelOperationResponse:
+        cancelled = await self._operations.cancel(request.operation_id, context.within(DECISION_LIMIT_MS))
+        operation = self._described(cancelled)
+        return cluster_pb2.CancelOperationResponse(header=self._view.controller_header(), operation=operation)
+
+    async def recover(self, request: cluster_pb2.RecoverRequest, _context: CallContext) -> cluster_pb2.RecoverResponse:
+        made = self._recovery.carry_out(request.plan_id) if request.plan_id else self._recovery.plan()
+        plan, survey = await made
+        return cluster_pb2.RecoverResponse(
+            header=self._view.controller_header(),
+            plan_id=plan.id,
+            given_up=[
+                cluster_pb2.GivenUpDisk(node_id=disk.node, store_id=disk.store, replaced=disk.node in survey.replaced)
+                for disk in plan.given_up
+            ],
+            groups=[self._group(group) for group in plan.groups],
+            done=bool(request.plan_id),
+        )
+
+    # -- conversion to API messages ----------------------------------------------------------------------------------
+
+    def _described(self, operation: OperationRecord) -> cluster_pb2.Operation:
+        image = self._view.controller.image
+        is_move = operation.kind is OperationKind.MOVE_REPLICA
+        topic, partition = image.groups.get(operation.group, ("", 0)) if is_move else ("", 0)
+        described = cluster_pb2.Operation(
+            operation_id=operation.id,
+            kind=cluster_pb2.OperationKind.ValueType(operation.kind.written),
+            state=cluster_pb2.OperationState.ValueType(operation.state),
+            node_id=operation.node,
+            topic=topic,
+            partition=partition,
+            to_node_id=operation.to_node,
+            moves=operation.moves,
+            moves_left=self._operations.moves_left(operation),
+            reason=self._operations.waits(operation),
+        )
+        described.started.FromMilliseconds(operation.wall_ms)
+        if operation.is_over:
+            described.ended.FromMilliseconds(operation.ended_ms)
+        if isinstance(operation, DryRunOperation) and operation.outlook is not None:
+            described.plan.CopyFrom(_plan(operation.outlook, image))
+        return described
+
+    def _group(self, lost: LostGroup) -> cluster_pb2.GroupRecovery:
+        topic, partition = self._view.controller.image.groups.get(lost.group, ("", 0))
+        best = lost.best
+        described = cluster_pb2.GroupRecovery(
+            topic=topic,
+            partition=partition,
+            group_id=lost.group,
+            leader_node_id=0 if lost.is_recreated else best.replica.node,
+            left_node_ids=[replica.node for replica in lost.left if replica != best.replica],
+            lost_node_ids=[replica.node for replica in lost.gone],
+            high_watermark=best.high_watermark,
+            log_end_offset=best.end_offset,
+        )
+        if best.wall_ms:
+            described.newest_entry.FromMilliseconds(best.wall_ms)
+        return described
+
+
+def _plan(outlook: Outlook, image: MetadataImage) -> cluster_pb2.OperationPlan:
+    plan = cluster_pb2.OperationPlan()
+    plan.duration.FromMilliseconds(outlook.duration_ms)
+    for move in outlook.moves:
+        topic, partition = image.groups.get(move.group, ("", 0))
+        plan.moves.add(
+            topic=topic,
+            partition=partition,
+            from_node_id=move.source.node,
+            to_node_id=move.target.node,
+            bytes=outlook.size[move.group],
+        )
+    for node, before in outlook.before.items():
+        after = outlook.after[node]
+        plan.shares.add(
+            node_id=node,
+            replicas=before.replicas,
+            replicas_after=after.replicas,
+            leaders=before.leaders,
+            leaders_after=after.leaders,
+            bytes=before.size,
+            bytes_after=after.size,
+        )
+    return plan
+
+
+def _move_target(request: cluster_pb2.MoveReplicaRequest) -> Target:
+    for field in ("topic", "from_node_id", "to_node_id"):
+        if not getattr(request, field):
+            raise InvalidArgument("is required", field=field)
+    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+
+LIMIT_MS = 30_000
+PART_BYTES = 1024 * 1024
+PART_BYTES_MAX = 8 * 1024 * 1024
+
+
+class BackupService:
+    def __init__(self, view: MetadataView, copies: LogCopies) -> None:
+        self._view = view
+        self._copies = copies
+
+    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
+        return {
+            "Backup.GetLogEnd": MethodHandler(self.get_log_end, reads=True, target=self._end_target),
+            "Backup.ReadLog": MethodHandler(self.read_log, reads=True, target=self._log_target),
+            "Backup.ReadState": StreamHandler(self.read_state),
+        }
+
+    def _end_target(self, request: backup_pb2.GetLogEndRequest) -> Target:
+        return Target(self._group(request.group_id), LIMIT_MS)
+
+    async def get_log_end(
+        self, request: backup_pb2.GetLogEndRequest, context: CallContext
+    ) -> backup_pb2.GetLogEndResponse:
+        """Return the last applied index of a Raft group. The read is linearizable."""
+        group_id, local_partitions = GroupId(request.group_id), self._view.local_partitions
+        bounds = await local_partitions.bounds(group_id, context.within(LIMIT_MS))
+        replica = local_partitions.replicas.group(group_id)
+        if replica is None:
+            raise NotReady("the replica has just been removed from this node")
+        header = self._view.header(group_id, bounds.term)
+        return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
+
+    def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
+        group_id = self._group(request.group_id)
+        if not 1 <= request.first_index <= NUMBER_MAX:
+            raise InvalidArgument(
+                f"{request.first_index} is not a valid log index: a log begins at index 1", field="first_index"
+            )
+        if not request.first_index <= request.last_index <= NUMBER_MAX:
+            raise InvalidArgument(
+                f"must be a log index of at least {request.first_index}, but is {request.last_index}",
+                field="last_index",
+            )
+        if request.max_bytes > PART_BYTES_MAX:
+            raise InvalidArgument(
+                f"max_bytes must be at most {PART_BYTES_MAX}, but is {request.max_bytes}", field="max_bytes"
+            )
+        return Target(group_id, LIMIT_MS, any_replica=True)
+
+    async def read_log(self, request: backup_pb2.ReadLogRequest, _context: CallContext) -> backup_pb2.ReadLogResponse:
+        group_id = GroupId(request.group_id)
+        first, last = LogIndex(request.first_index), LogIndex(request.last_index)
+        found = await self._copies.entries(group_id, first, last, request.max_bytes or PART_BYTES)
+        part = encode_part(found.entries).SerializeToString() if found.entries.entries else b""
+        return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=found.start)
+
+    async def read_state(self, _calls: CallDispatcher, stream: Stream) -> None:
+        """Serve a ReadState stream, which takes one request and sends a replica's state back in chunks."""
+        request = await stream.unless_ended(anext(stream.requests(), None))
+        if request is None:
+            return
+        group_id = self._group(request.group_id)
+        if request.min_index > NUMBER_MAX:
+            raise InvalidArgument(
+                f"min_index must be at most {NUMBER_MAX}, but is {request.min_index}", field="min_index"
+            )
+        async with aclosing(self._copies.state(group_id, LogIndex(request.min_index))) as parts:
+            async for part in parts:
+                answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())
+                await stream.unless_ended(stream.send(answer))
+
+    def _group(self, number: int) -> GroupId:
+        """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""
+        group_id = GroupId(number)
+        if group_id != CONTROLLER_GROUP and self._view.controller.image.partition(group_id) is None:
+            if not self._view.controller.is_current():
+                raise NotReady("this node has not yet received the current topics from the controller")
+            raise UnknownPartition(f"no partition has the Raft group id {number}", field="group_id")
+        return group_id

@@ -1,0 +1,569 @@
+"""Runs cluster operations (``metadata.cluster_operations``) on the controller leader, by moving replicas step by step.
+
+    learner added ──> caught up ──> joint consensus ──> new configuration alone ──> done
+
+Before each step, the driver asks the group's leader how far the previous step has come, because another node may have
+driven it.
+
+The same steps restore the votes of replicas whose partitions were recovered without a majority. ``repair-node``
+replaces the disks that a recovery abandoned. It fills their places in each replica set (*vacant seats*) with ordinary
+replica moves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import fields
+
+import structlog
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, StoreId
+from raftmq.core.metadata import cluster_operations
+from raftmq.core.metadata.balance import BalancePlan
+from raftmq.core.metadata.events import Event, OperationKind
+from raftmq.core.metadata.host_grouping import host_of, with_processes
+from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
+from raftmq.core.metadata.immutable_maps import differences
+from raftmq.core.metadata.move_estimates import Outlook, moves_of, outlook
+from raftmq.core.raft.types import Membership
+from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
+from raftmq.node.controller.balancing import Balancer
+from raftmq.node.controller.cluster_bootstrap import Identify, question
+from raftmq.node.controller.control_loop import MetadataGroup
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.load_meter import LoadMeter
+from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.membership import Configuration
+
+_log = structlog.get_logger(__name__)
+
+INTERVAL_S = 0.25
+BUSY_INTERVAL_S = 0.05
+"""The pause after a round that took a step."""
+CALL_TIMEOUT_MS = 3_000
+IDENTIFY_WITHIN_S = 2.0
+
+
+class Operations:
+    """Starts, tracks and runs cluster operations, such as adding, draining or repairing a node. Every node has an
+    instance, but only that of the controller leader acts.
+    """
+
+    def __init__(
+        self,
+        controller: Controller,
+        local_partitions: LocalPartitions,
+        groups: RaftGroupAdmin,
+        metadata_group: MetadataGroup,
+        identify: Identify,
+        clock: Clock,
+        measuring: LoadMeter,
+        snapshot_bytes_per_s: int,
+    ) -> None:
+        self._controller = controller
+        self._local_partitions = local_partitions
+        self._groups = groups
+        self._metadata_group = metadata_group
+        self._identify = identify
+        self._clock = clock
+        self._measuring = measuring
+        self._bytes_per_s = snapshot_bytes_per_s
+        self._balancing = Balancer(local_partitions, measuring, clock, snapshot_bytes_per_s)
+        self._waits: dict[int, str] = {}
+        self._stepped = False
+
+    # -- requests ----------------------------------------------------------------------------------------------------
+
+    async def add_node(
+        self, node: NodeId, peer_host: str, peer_port: int, timeout_ms: int, *, validate_only: bool = False
+    ) -> OperationRecord:
+        """Start adding a node. Without an address, a drained node is put back into service.
+
+        Raises the errors of ``operations.add_node``, and PreconditionFailed if the node does not respond.
+        """
+        known = self._controller.image.nodes.get(node)
+        if not peer_host and not peer_port and known is not None:
+            peer_host, peer_port = known.peer_host, known.peer_port
+        cluster_operations.check_address(peer_host, peer_port)
+        answered = await self._who(peer_host, peer_port, "peer_host")
+        return await self._begin(
+            lambda image, now: cluster_operations.add_node(image, node, answered, peer_host, peer_port, now),
+            timeout_ms,
+            validate_only,
+        )
+
+    async def drain_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        in_sync = await self._in_sync_after_elections()
+        return await self._begin(
+            lambda image, now: cluster_operations.drain_node(image, node, in_sync(image), now),
+            timeout_ms,
+            validate_only,
+        )
+
+    async def remove_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        return await self._begin(
+            lambda image, now: cluster_operations.remove_node(image, node, now), timeout_ms, validate_only
+        )
+
+    async def move_replica(
+        self,
+        topic: str,
+        partition: int,
+        source: NodeId,
+        target: NodeId,
+        timeout_ms: int,
+        *,
+        validate_only: bool = False,
+    ) -> OperationRecord:
+        def decide(image: MetadataImage, now: int) -> Sequence[Event]:
+            return cluster_operations.move_replica(image, topic, partition, source, target, self._in_sync(image), now)
+
+        return await self._begin(decide, timeout_ms, validate_only)
+
+    async def repair_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        """Start rebuilding the replicas of a node and its additional processes on their new disks.
+
+        Raises the errors of ``operations.repair_node``, and PreconditionFailed if the node does not respond.
+        """
+        answered = {
+            known.id.node: await self._who(known.peer_host, known.peer_port, "node_id")
+            for known in with_processes(self._controller.image, node)
+        }
+        in_sync = await self._in_sync_after_elections()
+        return await self._begin(
+            lambda image, now: cluster_operations.repair_host(image, node, answered, in_sync(image), now),
+            timeout_ms,
+            validate_only,
+        )
+
+    async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        """Start rebalancing replicas and leaders across the nodes. If nothing needs to move, return a finished
+        operation without an id instead.
+
+        Raises PreconditionFailed if a balance is already in progress.
+        """
+        self._controller.preview(lambda image: cluster_operations.balance(image, 0, 0))
+        image, now = self._controller.image, self._clock.wall_ms()
+        plan, measured = await self._balancing.plan(image)
+        if not (plan.moves or plan.preferences):
+            return _balanced(plan, now)
+        if validate_only:
+            preview = self._controller.preview(lambda image: cluster_operations.balance(image, len(plan.moves), now))
+            foreseen = outlook(image, plan.moves, measured.size, self._bytes_per_s, plan.preferences, at_once=1)
+            return _checked(preview.operations[image.next_operation_id], foreseen)
+        begun = await self._begin(
+            lambda image, now: cluster_operations.balance(image, len(plan.moves), now), timeout_ms
+        )
+        self._balancing.follow(begun.id, plan, measured)
+        return begun
+
+    async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
+        await self._controller.decide(lambda image: cluster_operations.cancel(image, operation), timeout_ms)
+        return self._controller.image.operations[operation]
+
+    def get(self, operation: int) -> OperationRecord:
+        """Return the operation with this id. Raises UnknownOperation."""
+        known = self._controller.image.operations.get(operation)
+        if known is None:
+            raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+        return known
+
+    def waits(self, operation: OperationRecord) -> str:
+        """Return what a running operation was last seen waiting for, or why a finished operation ended."""
+        return operation.reason if operation.is_over else self._waits.get(operation.id, "it has not started yet")
+
+    def moves_left(self, operation: OperationRecord) -> int:
+        """Return how many replicas an operation has yet to move."""
+        image = self._controller.image
+        if operation.is_over:
+            return 0
+        if operation.kind is OperationKind.BALANCE:
+            return self._balancing.left(image, operation)
+        return len(cluster_operations.left(image, operation))
+
+    async def _who(self, host: str, port: int, field: str) -> ReplicaId:
+        """Return the node and disk that answer at an address. Raises PreconditionFailed."""
+        me = self._local_partitions.replicas.me
+        try:
+            request = question(self._controller.cluster_name, me)
+            answer = await self._identify(host, port, request, IDENTIFY_WITHIN_S)
+        except RaftmqError as error:
+            raise PreconditionFailed(
+                f"no node answers at {host}:{port} ({error.message}): is it started, and is its peer port right?",
+                field=field,
+            ) from None
+        if answer.cluster_id not in ("", self._controller.cluster_id):
+            raise PreconditionFailed(
+                f"the node at {host}:{port} belongs to another cluster, {answer.cluster_id}", field=field
+            )
+        return ReplicaId(NodeId(answer.me.node), StoreId(answer.me.store))
+
+    async def _begin(
+        self, decide: Callable[[MetadataImage, int], Sequence[Event]], timeout_ms: int, validate_only: bool = False
+    ) -> OperationRecord:
+        now = self._clock.wall_ms()
+        if validate_only:
+            number = self._controller.image.next_operation_id
+            preview = self._controller.preview(lambda image: decide(image, now))
+            operation = preview.operations[number]
+            moves = [move for one in preview.running() if one.id >= number for move in moves_of(preview, one)]
+            size = (await self._measuring.survey(preview)).size if moves else {}
+            return _checked(operation, outlook(preview, moves, size, self._bytes_per_s))
+        decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
+        started = decided[0]
+        operation = self._controller.image.operations[started.operation]  # type: ignore[union-attr]
+        _log.info("operation began", operation=operation.id, kind=operation.kind.name, node=operation.node)
+        return operation
+
+    def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
+        return {
+            group: self._local_partitions.in_sync(group)
+            for group in image.groups
+            if self._local_partitions.leader_of(group) is not None
+        }
+
+    async def _in_sync_after_elections(self) -> Callable[[MetadataImage], cluster_operations.InSync]:
+        """Wait for leader elections in progress, then return a function that reports each partition's in-sync replicas.
+
+        Where applications create queues all the time, some partition is always in its first election, and must not
+        block an operation on a whole node. So a partition that is created during the wait counts as in sync on the
+        nodes that are up. It is empty, and a move waits for its leader anyway.
+        """
+        first_new = self._controller.image.next_group_id
+        await self._controller.wait_for_leaders()
+
+        def in_sync(image: MetadataImage) -> cluster_operations.InSync:
+            known = self._in_sync(image)
+            up = {node.id for node in image.nodes.values() if not node.fenced}
+            for group in map(GroupId, range(first_new, image.next_group_id)):
+                if not known.get(group) and (found := image.partition(group)) is not None:
+                    known[group] = tuple(replica.node for replica in found[1].replicas if replica in up)
+            return known
+
+        return in_sync
+
+    # -- driving -----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
+            self._stepped = False
+            while not self._local_partitions.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+                self._waits.clear()
+                self._balancing.forget()
+                await self._controller.change()
+            try:
+                await self._round()
+            except RaftmqError as error:
+                _log.info("operations wait", reason=error.reason, detail=error.message)
+            except Exception:  # noqa: BLE001  a bug must not stop the driver permanently
+                _log.exception("driving operations failed")
+
+    async def _round(self) -> None:
+        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        image = self._controller.image
+        running = image.running()
+        waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
+        self._waits = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
+
+    async def _reason_of(self, work: Awaitable[str]) -> str:
+        """Await one step of a cluster operation, and return its status text: what it is waiting for, or its error
+        message. Raises NotLeader if this node no longer leads the controller.
+        """
+        try:
+            return await work
+        except NotLeader:
+            if not self._local_partitions.leads(CONTROLLER_GROUP):
+                raise
+            return "a leader is being elected"
+        except RaftmqError as error:
+            return error.message
+
+    async def _drive(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Advance a cluster operation as far as is possible now, and return a description of what it is waiting for."""
+        is_balance = operation.kind is OperationKind.BALANCE
+        next_moves = self._balancing.next_moves if is_balance else cluster_operations.next_moves
+        if operation.state is OperationState.RUNNING and next_moves(image, operation):
+            begun = await self._decide(lambda image: next_moves(image, operation))
+            self._balancing.began(operation, begun)
+            return "starting replica moves"
+        moving = image.moves_of(operation.id)
+        if moving:
+            waits = await asyncio.gather(
+                *(self._reason_of(self._move(image, operation, partition)) for partition in moving)
+            )
+            return "; ".join(
+                f"{image.groups[partition.group][0]}/{partition.partition}: {reason}"
+                for partition, reason in zip(moving, waits, strict=True)
+                if reason
+            )
+        if operation.state is OperationState.CANCELLING:
+            await self._end(operation, is_cancelled=True)
+            return ""
+        if is_balance:
+            waits_for = await self._balancing.look_again(image, operation)
+            if not waits_for:
+                await self._end(operation)
+            return waits_for
+        if left := cluster_operations.left(image, operation):
+            topic, partition = left[0]
+            return f"no live node can take the replica of {topic.name}/{partition.partition}, or it is being moved"
+        if operation.kind is OperationKind.MOVE_REPLICA:
+            await self._end(operation, is_cancelled=True, reason="the topic was deleted")
+            return ""
+        if waits_for := self._unsettled(image, operation):
+            return waits_for
+        await self._end(operation)
+        return ""
+
+    async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
+        """Advance one partition's replica move by one Raft membership change, and return a description of what the move
+        is waiting for.
+
+        A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
+        needs it.
+        """
+        found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+        after = taken(partition.replicas_after)
+        if operation.state is OperationState.CANCELLING or _is_lost(image, operation, partition):
+            step = rollback_step(found, taken(partition.replicas), after)
+        else:
+            step = next_step(found, after)
+        if step.target is not None:
+            self._stepped = True
+            await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+            return "the group's membership is changing"
+        if not step.arrived:
+            return step.waits
+        self._stepped = True
+        has_moved = found.membership.voters == frozenset(after)
+        await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
+        return ""
+
+    def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Return what an operation that adds, drains or repairs a node still waits for, such as the node joining or
+        leaving the metadata Raft group. Return "" if there is nothing.
+        """
+        members = self._metadata_group.membership
+        node, waits = operation.node, self._metadata_group.waits
+        known = image.nodes.get(node)
+        is_non_member = known is not None and not is_vacant(known.id) and known.id not in members.all
+        if operation.kind is OperationKind.ADD_NODE:
+            if known is None or known.id != operation.replica:
+                return f"node {node} has not registered yet: it must be running and able to reach this cluster"
+            return waits if is_non_member else ""
+        if operation.kind is OperationKind.DRAIN_NODE:
+            if any(node in (voter.node, host_of(image, voter.node)) for voter in members.all_voters):
+                return waits or f"node {node} is still a voter of the controller"
+            # A node that has given up its vote is briefly not a member of the group. If it were removed from the
+            # cluster then, it would never learn of that.
+            return f"node {node} is still replicating the metadata" if is_non_member else ""
+        for other in image.running():  # the repairs of a host's processes were started together
+            if other.kind is operation.kind and other.node != node and host_of(image, other.node) == node:
+                return f"operation {other.id} is in progress for process {other.node}"
+        stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
+        if is_non_member:
+            return f"node {node} has not caught up with the metadata yet"
+        return waits or ("removing the old disk from the controller's group" if stale else "")
+
+    async def _end(self, operation: OperationRecord, *, is_cancelled: bool = False, reason: str = "") -> None:
+        self._stepped = True
+        wall_ms = self._clock.wall_ms()
+
+        def end(image: MetadataImage) -> Sequence[Event]:
+            explain = cluster_operations.cancelled_at if is_cancelled else cluster_operations.done_at
+            why = reason or explain(image, operation)
+            preferences = [] if is_cancelled else self._balancing.preferences(image, operation)
+            return [
+                *preferences,
+                *cluster_operations.ended(image, operation.id, wall_ms, is_cancelled=is_cancelled, reason=why),
+            ]
+
+        await self._decide(end)
+        self._balancing.forget(operation.id)
+        state = "CANCELLED" if is_cancelled else "DONE"
+        _log.info("operation is over", operation=operation.id, kind=operation.kind.name, state=state)
+
+    async def _decide(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> Sequence[Event]:
+        self._stepped = True
+        return await self._controller.decide(decide, CALL_TIMEOUT_MS)
+
+
+@frozen
+class DryRunOperation(OperationRecord):
+    """The result of a dry run: a cluster operation that was validated but not started."""
+
+    outlook: Outlook | None = None
+
+
+def _checked(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
+    return DryRunOperation(
+        **{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen
+    )
+
+
+def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
+    """Return the result of balancing a cluster in which nothing needs to move."""
+    why = "the cluster is balanced"
+    if plan.unmoved:
+        why += f"; skipped: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
+    nobody, nothing = NodeId(0), GroupId(0)
+    return OperationRecord(
+        0, OperationKind.BALANCE, nobody, None, nothing, nobody, "", 0, 0, wall_ms, OperationState.DONE, why, wall_ms
+    )
+
+
+def _is_lost(image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> bool:
+    """Return whether a partition's replica move must be abandoned because its target disk was replaced or its target
+    node was removed.
+
+    A rebalance also abandons target nodes that are down or drained, since other nodes can take the replica.
+    """
+    if partition.move is None:
+        return False
+    known = image.nodes.get(partition.move.target.node)
+    is_down = known is not None and (known.fenced or known.leaving)
+    return not image.admits(partition.move.target) or (operation.kind is OperationKind.BALANCE and is_down)
+
+
+def _settled(
+    image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, has_moved: bool, wall_ms: int
+) -> list[Event]:
+    """Return the metadata events that complete or abandon a replica move. If the operation consists of this one move,
+    the events end the operation too.
+    """
+    found = image.partition(partition.group)
+    if found is None or found[1] != partition:
+        return []
+    end_move = cluster_operations.moved if has_moved else cluster_operations.abandoned
+    decided = end_move(image, partition.group)
+    if operation.kind is OperationKind.MOVE_REPLICA:
+        was_late = has_moved and operation.state is OperationState.CANCELLING
+        reason = "it had progressed too far to be rolled back" if was_late else ""
+        if not has_moved and operation.state is OperationState.RUNNING:
+            reason = "the target disk no longer belongs to the node"
+        decided += cluster_operations.ended(image, operation.id, wall_ms, is_cancelled=not has_moved, reason=reason)
+    return decided
+
+
+@frozen
+class Step:
+    """The next action in changing a Raft group's membership: propose a configuration, wait, or finish.
+
+    ``target`` is the configuration to propose now, and ``arrived`` is true when no step is left. Otherwise ``waits``
+    says what the move is waiting for.
+    """
+
+    target: Membership | None = None
+    arrived: bool = False
+    waits: str = ""
+
+
+def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
+    """Return the next Raft membership change that leads to a group with exactly the voters `wanted` and no learners, or
+    what to wait for first.
+    """
+    if not found.is_settled:
+        return Step(waits="a change of the group's membership is being committed")
+    goal = frozenset(wanted)
+    now = found.membership
+    newcomers = goal - now.voters
+    if not newcomers <= now.learners:
+        return Step(Membership(now.voters, learners=newcomers))
+    if late := sorted(newcomers - frozenset(found.caught_up)):
+        behind = found.last_index - found.match_index.get(late[0], 0)
+        return Step(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
+    if now.voters != goal or now.learners:
+        return Step(Membership(goal))
+    return Step(arrived=True)
+
+
+def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
+    """Return the next membership change that reverts a replica move, from the voters `after` back to `before`.
+
+    A move can be reverted only while the new replica is not a voter. Once it is, the steps lead on to `after`, and
+    ``arrived`` is true there too.
+    """
+    if not found.is_settled:
+        return Step(waits="a change of the group's membership is being committed")
+    if found.membership.voters == frozenset(before):
+        return next_step(found, before)
+    return next_step(found, after)
+
+
+REFILL_INTERVAL_S = 0.5
+AT_ONCE = 10
+
+
+class VoterRestorer:
+    """Promotes the surviving replicas of recovered partitions back to voters. Every node has an instance, which acts
+    while the node leads the controller."""
+
+    def __init__(self, controller: Controller, local_partitions: LocalPartitions, groups: RaftGroupAdmin) -> None:
+        self._controller = controller
+        self._local_partitions = local_partitions
+        self._groups = groups
+        self._looked_at: MetadataImage | None = None
+        self._vacant: dict[GroupId, PartitionRecord] = {}
+        """The partitions in `_looked_at` that have lost replicas and not yet replaced them."""
+        self._short: dict[GroupId, PartitionRecord] = {}
+        """The partitions in `_vacant` whose other replicas may not be voters yet."""
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(REFILL_INTERVAL_S)
+            if not self._local_partitions.leads(CONTROLLER_GROUP):
+                self._looked_at = None
+                await self._controller.change()
+                continue
+            if self._controller.image is self._looked_at and not self._short:
+                await self._controller.change()
+                continue
+            try:
+                await self._round()
+            except RaftmqError as error:
+                _log.info("recovered partitions wait", reason=error.reason, detail=error.message)
+
+    async def _round(self) -> None:
+        image = self._controller.image
+        if image is not self._looked_at:
+            self._follow(image)
+        if not self._short:
+            return
+        # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
+        # configuration before each step.
+        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        if self._controller.image is not image:
+            return
+        await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
+
+    def _follow(self, image: MetadataImage) -> None:
+        """Update, from the new metadata `image`, the set of partitions whose lost replicas have not been replaced yet.
+
+        Only changed topics are examined.
+        """
+        if self._looked_at is None:
+            self._vacant = {}
+        for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):
+            for partition in () if old is None else old.partitions:
+                self._vacant.pop(partition.group, None)
+            for partition in () if new is None else new.partitions:
+                if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas):
+                    self._vacant[partition.group] = partition
+        self._short, self._looked_at = dict(self._vacant), image
+
+    async def _step(self, partition: PartitionRecord) -> None:
+        try:
+            found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+            step = next_step(found, taken(partition.replicas))
+            if step.target is not None:
+                await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+        except RaftmqError as error:
+            _log.info("a recovered partition waits", group=partition.group, reason=error.message)
+        else:
+            if step.arrived:
+                self._short.pop(partition.group, None)

@@ -1,0 +1,202 @@
+"""Polls all group coordinators for committed offsets, so that local partitions know how far they have been consumed.
+
+    GroupPositions.look ──> leader of each partition of __groups ──> lowest committed offset of each partition
+          └──> ConsumedPositions.update, once every coordinator has responded at least once
+
+Before it polls, a leader announces what it may remove (``ConsumedPositions.announce``). If this node knows no __groups
+topic, it has the controller create it, because there may be groups that this node has not heard of yet.
+
+Only topics that need the result are polled: those with a depth limit, or with a queue group that retains records until
+all groups have read them. If a coordinator does not respond, its last response is used together with the new ones. The
+result counts as being as old as that response, and once it is too old, no more records are removed for having been read
+by all groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from typing import Protocol
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId, Tick
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
+from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers, consumers_of, joined
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.errors import InvalidArgument, NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
+from raftmq.internal.v1 import groups_pb2
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.io_interfaces import Clock, Forward
+from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.replica.leader.depth_limits import Starts
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+_log = structlog.get_logger(__name__)
+
+READ_POSITIONS = "raftmq.coordinator/ReadPositions"
+INTERVAL_S = 1.0
+ASK_WITHIN_MS = 3_000
+
+
+class Metadata(Protocol):
+    """The interface through which the coordinators read the cluster metadata and create the internal groups topic."""
+
+    @property
+    def image(self) -> MetadataImage: ...
+    def is_current(self) -> bool: ...
+    async def ensure_groups_topic(self, timeout_ms: int) -> None: ...
+
+
+@frozen
+class _Answer:
+    """The committed offsets that one group coordinator reported in the latest poll."""
+
+    as_of: Tick
+    starts: Starts
+    """The log starts that were announced when the request was sent."""
+    asked: frozenset[TopicPartition]
+    """The partitions that the response covers. It says nothing about the readers of newer partitions."""
+    consumers: Mapping[TopicPartition, Consumers]
+
+
+class GroupPositions:
+    """Polls the coordinators for committed offsets (``run``), and responds to such polls (``handle``)."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        local_partitions: LocalPartitions,
+        forward: Forward,
+        metadata: Metadata,
+        clock: Clock,
+    ) -> None:
+        self._coordinator = coordinator
+        self._local_partitions = local_partitions
+        self._forward = forward
+        self._metadata = metadata
+        self._clock = clock
+        self._consumed = local_partitions.replicas.maintenance.consumed_positions
+        self._answers: dict[GroupId, _Answer] = {}
+        self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
+        self.peer_methods = PeerMethods({READ_POSITIONS: self.handle})
+        self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
+
+    async def run(self) -> None:
+        while True:
+            await next_turn(INTERVAL_S)
+            try:
+                await self.look()
+            except RaftmqError as error:
+                _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
+
+    async def look(self) -> None:
+        """Poll the group coordinators once for committed offsets. Raises RaftmqError if a coordinator does
+        not respond.
+        """
+        if not self._metadata.is_current():
+            return  # the lists of coordinators and topics may be outdated
+        image, as_of = self._metadata.image, self._clock.tick()
+        if self._wanted_of[0] is not image:
+            self._wanted_of = image, self._wanted(image)
+        wanted = self._wanted_of[1]
+        starts = self._consumed.announce(wanted.values(), as_of)
+        groups = image.topics.get(GROUPS_TOPIC)
+        if wanted and groups is not None:
+            await self._ask_all([partition.group for partition in groups.partitions], wanted, as_of, starts)
+            return
+        self._consumed.update({}, as_of, starts)
+        if wanted:
+            try:
+                await self._metadata.ensure_groups_topic(ASK_WITHIN_MS)
+            except NotEnoughReplicas:
+                # The controller leader knows all topics. It has no __groups and cannot create it now, so there are no
+                # consumer groups.
+                self._consumed.update(dict.fromkeys(wanted.values(), NOBODY), as_of, starts)
+
+    async def _ask_all(
+        self, coordinators: Sequence[GroupId], wanted: Mapping[TopicPartition, GroupId], as_of: Tick, starts: Starts
+    ) -> None:
+        """Poll all `coordinators` for committed offsets, and update how far each local partition has been consumed. If
+        a poll failed, raise its error afterwards.
+        """
+        topic_ids = sorted({key.topic_id for key in wanted})
+        failed: list[BaseException] = []
+        results = await asyncio.gather(*(self._ask(at, topic_ids) for at in coordinators), return_exceptions=True)
+        for at, result in zip(coordinators, results, strict=True):
+            if isinstance(result, BaseException):
+                failed.append(result)
+            else:
+                self._answers[at] = _Answer(as_of, starts, frozenset(wanted), result)
+        answers = [self._answers[at] for at in coordinators if at in self._answers]
+        if len(answers) == len(coordinators):
+            consumers = {
+                at: reduce(joined, [answer.consumers.get(key, NOBODY) for answer in answers])
+                for key, at in wanted.items()
+                if all(key in answer.asked for answer in answers)
+            }
+            oldest = min(answers, key=lambda answer: answer.as_of)
+            self._consumed.update(consumers, oldest.as_of, oldest.starts)
+        if failed:
+            raise failed[0]
+
+    def _wanted(self, image: MetadataImage) -> dict[TopicPartition, GroupId]:
+        """Return the partitions on this node that need consumer groups' committed offsets, either to enforce a backlog
+        limit or to delete records that all groups have consumed.
+        """
+        groups = image.queue_groups.values()
+        kept = {group.topic_id for group in groups if group.settings.retention == "all_groups"}
+        return {
+            TopicPartition(topic.topic_id, partition.partition): partition.group
+            for topic in image.topics.values()
+            if topic.settings.depth or topic.topic_id in kept
+            for partition in topic.partitions
+            if self._local_partitions.replicas.me in partition.replicas
+            or self._local_partitions.replicas.me in partition.replicas_after
+        }
+
+    async def _ask(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, Consumers]:
+        leader = self._local_partitions.leader_of(at)
+        if leader is None:
+            raise NoLeader(f"no leader of Raft group {at} is known")
+        request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids).SerializeToString()
+        if leader[0] == self._local_partitions.replicas.me.node:
+            answer = await self.handle(request, ASK_WITHIN_MS)
+        else:
+            answer = await self._forward(leader[0], READ_POSITIONS, request, ASK_WITHIN_MS)
+        found = groups_pb2.ReadPositionsResponse.FromString(answer).positions
+        return {key_from_proto(position.partition): from_message(Consumers, position) for position in found}
+
+    # -- peer method -----------------------------------------------------------------------------------------------
+
+    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
+        """Report the committed offsets, including every commit that was acknowledged before this call.
+
+        Raises NotLeader, NoLeader, InvalidArgument, and NotReady if there may be readers that are not visible yet.
+        """
+        try:
+            asked = groups_pb2.ReadPositionsRequest.FromString(request)
+        except DecodeError:
+            raise InvalidArgument(f"the {READ_POSITIONS} request is malformed") from None
+        at = GroupId(asked.coordinator)
+        replica = self._local_partitions.replicas.group(at)
+        if replica is None or not isinstance(replica.machine, GroupsMachine):
+            raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
+        machine = await self._coordinator.confirmed(at, timeout_ms)
+        self._coordinator.expect_followed(at, asked.topic_ids)
+        wanted = set(asked.topic_ids)
+        topics = self._metadata.image.topics.values()
+        names = {topic.topic_id: topic.name for topic in topics if topic.topic_id in wanted}
+        found = consumers_of(machine.groups.values(), wanted, names)
+        response = groups_pb2.ReadPositionsResponse()
+        for key in sorted(found):
+            response.positions.add(partition=key_to_proto(key), **to_fields(found[key]))
+        return response.SerializeToString()

@@ -1,0 +1,462 @@
+"""The consumer group coordinator. It serves members from the applied state, and writes only changes to the log: joins,
+leaves, confirmed revocations, expiries and offset commits.
+
+    heartbeat ──> session renewed (in memory) ──> anything to write? ── no ──> respond from the applied state
+                                                      └─ yes ──> Proposals ──> log ──> applied ──> respond
+    run       ──> expired sessions, changed topics ──> Proposals
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+import structlog
+
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId, Term, Tick
+from raftmq.core.consumer_groups import commands
+from raftmq.core.consumer_groups.commands import Change
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
+from raftmq.core.metadata.feature_gates import OFFSETS_EXPIRE
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.errors import NotReady, RaftmqError, StaleMember, UnknownGroup, UnknownMember
+from raftmq.node.coordinator.new_partition_offsets import begin_added
+from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
+from raftmq.node.coordinator.sessions import GRACE_MS, Sessions
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.leader.transactions import Enlistments, TransactionEnd
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+_log = structlog.get_logger(__name__)
+
+REST_LOOK_MS = 60_000
+"""The interval between checks for groups without members."""
+TIME_PASSES_MS = 3_600_000
+"""While a group is empty, an entry is written this often to advance log time. A restarted leader knows only the time of
+the last entry, so it loses at most this much."""
+EXPIRING_RETRY_MS = 100
+"""The retry delay for a member that is being expired."""
+INTERVAL_S = 0.2
+"""The interval between checks for expired sessions and changed topics."""
+
+
+@frozen
+class MemberHeartbeat:
+    """The state that a member reports. An empty `member.topics` keeps the previous subscription."""
+
+    member: Member
+    epoch: int
+    assignor: Assignor | None
+    owned: frozenset[TopicPartition]
+    leave: bool = False
+
+
+@frozen
+class HeartbeatResult:
+    """The response to a heartbeat, with the member's current assignment."""
+
+    epoch: int
+    assigned: tuple[TopicPartition, ...]
+    topics: dict[int, str]
+    """Names of the topics in `assigned`, by id."""
+    session_timeout_ms: int
+    is_settled: bool
+    """Whether the member owns its whole target assignment, and has nothing to revoke."""
+
+
+def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
+    command = commands.Changes(tuple(changes))
+    return commands.version_of(command), commands.encode(command)
+
+
+class Coordinator:
+    """Coordinates the consumer groups whose internal partition this node leads. Each node has one instance.
+
+    `image` returns this node's metadata, and `is_current` whether that is up to date. `offsets_retention_ms` is how
+    long an empty group is kept; 0 means forever.
+    """
+
+    def __init__(
+        self,
+        local_partitions: LocalPartitions,
+        image: Callable[[], MetadataImage],
+        is_current: Callable[[], bool],
+        clock: Clock,
+        offsets_retention_ms: int = 0,
+    ) -> None:
+        self.proposals = Proposals[Change, list[RaftmqError | None] | None](local_partitions, clock, _encode)
+        self.grace_ms = GRACE_MS
+        """The extra time that a newly elected coordinator adds to each member's session."""
+        self._local_partitions = local_partitions
+        self._image = image
+        self._is_current = is_current
+        self._clock = clock
+        self._sessions: dict[GroupId, Sessions] = {}
+        self._enlistments: dict[GroupId, tuple[Term, Enlistments]] = {}
+        self._changes: dict[tuple[GroupId, str], asyncio.Event] = {}
+        self._offsets_retention_ms = offsets_retention_ms
+        self._next_rest: dict[GroupId, Tick] = {}
+        self._tending: dict[GroupId, asyncio.Task[None]] = {}
+        self._checked: dict[GroupId, tuple[MetadataImage, int]] = {}
+        # The metadata image and the sum of all group epochs when every group last had current topic metadata.
+        self._begun: dict[GroupId, Mapping[str, TopicRecord]] = {}
+        """The topics as of the last check that found no group without an offset in an added partition."""
+
+    # -- reads -----------------------------------------------------------------------------------------------------
+
+    def machine(self, at: GroupId) -> GroupsMachine:
+        """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
+        machine = self.proposals.led(at).machine
+        assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
+        return machine
+
+    async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
+        """Return the consumer group state machine of the Raft group `at`, after a read barrier that makes the read
+        linearizable.
+        """
+        await self._local_partitions.barrier(at, timeout_ms)
+        return self.machine(at)
+
+    def group(self, at: GroupId, name: str) -> ConsumerGroup:
+        """Return a consumer group. Raises NotLeader, NoLeader or UnknownGroup."""
+        group = self.machine(at).groups.get(name)
+        if group is None:
+            raise UnknownGroup(f"there is no group {name}", field="group")
+        return group
+
+    def led_groups(self) -> list[ConsumerGroup]:
+        """Return the consumer groups that this node coordinates, sorted by name."""
+        groups = (group for at in self._led() for group in self.machine(at).groups.values())
+        return sorted(groups, key=lambda group: group.name)
+
+    def silence_ms(self, at: GroupId, name: str, member_id: str) -> int:
+        """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
+        return self._session(at).silence(name, member_id, self._clock.tick())
+
+    # -- changes ---------------------------------------------------------------------------------------------------
+
+    async def change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> list[RaftmqError | None]:
+        """Replicate a change to the consumer group `name` through Raft, and return the result. A change that the
+        current state already rules out is rejected without being proposed.
+        """
+        self.machine(at).expect_possible(name, change)
+        try:
+            return await self.proposals.change(at, name, change, timeout_ms) or []
+        finally:
+            if not isinstance(change, commands.Commit):
+                self._wake_waiting(at, name)
+
+    async def heartbeat(
+        self, at: GroupId, name: str, heartbeat: MemberHeartbeat, wait_ms: int, timeout_ms: int
+    ) -> HeartbeatResult:
+        """Apply a member's heartbeat, and respond as soon as its assignment differs from what it owns.
+
+        The wait ends after `wait_ms` or a third of the member's session, whichever is less, because a waiting member
+        sends no heartbeats. Raises UnknownMember, FencedMember, StaleMember, PreconditionFailed, NotReady while the
+        member is being expired, and the errors of ``change``.
+        """
+        member_id = heartbeat.member.member_id
+        if heartbeat.leave:
+            await self.change(at, name, commands.Leave(member_id), timeout_ms)
+            return HeartbeatResult(0, (), {}, heartbeat.member.session_timeout_ms, True)
+        change = self._wanted(at, name, heartbeat)
+        if isinstance(change, commands.Join):
+            for other, begun in self._added_partitions(at):
+                if other == name:
+                    await self.change(at, name, begun, timeout_ms)
+        if change is not None:
+            await self.change(at, name, change, timeout_ms)
+        member = self._member(at, name, heartbeat)
+        deadline = asyncio.get_running_loop().time() + min(wait_ms, member.session_timeout_ms // 3) / 1000
+        self._expect_trusted(at, name, member_id)
+        self._session(at).heard(name, member_id, member.session_timeout_ms, self._clock.tick())
+        while True:
+            result = self._result(at, name, heartbeat)
+            self._expect_trusted(at, name, member_id)
+            left_s = deadline - asyncio.get_running_loop().time()
+            is_changed = result.epoch != heartbeat.epoch or not heartbeat.owned.issuperset(result.assigned)
+            if is_changed or left_s <= 0:
+                return result
+            await self._wait(at, name, left_s)
+
+    def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
+        """Return the command to replicate in response to a member's heartbeat (a join, a new subscription or a
+        confirmed revocation), or None if the heartbeat changes nothing.
+        """
+        group = self.machine(at).groups.get(name)
+        member = heartbeat.member
+        if heartbeat.epoch == 0:
+            return commands.Join(member, heartbeat.assignor, self._facts(member.topics, group))
+        known = self._member(at, name, heartbeat)
+        assert group is not None
+        if heartbeat.epoch > group.epoch:
+            raise StaleMember(
+                f"member epoch {heartbeat.epoch} is higher than the current epoch of group {name}", field="member_epoch"
+            )
+        if member.topics and tuple(sorted(set(member.topics))) != known.topics:
+            return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
+        given_up = tuple(
+            key
+            for key in group.revoking(known.member_id)
+            if key not in heartbeat.owned and group.owners[key].revoked <= heartbeat.epoch
+        )
+        return commands.ConfirmRevocation(known.member_id, heartbeat.epoch, given_up) if given_up else None
+
+    def _expect_trusted(self, at: GroupId, name: str, member_id: str) -> None:
+        if self._session(at).is_expiring(name, member_id):
+            raise NotReady(
+                "the member's session has expired, and it is being removed from the group: call again shortly",
+                field="member_id",
+                retry_after_ms=EXPIRING_RETRY_MS,
+            )
+
+    def _member(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Member:
+        group = self.machine(at).groups.get(name)
+        if group is None:
+            raise UnknownMember(f"group {name} has no members", field="member_id")
+        return group.member(heartbeat.member.member_id, heartbeat.member.instance_id)
+
+    def _result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
+        member = self._member(at, name, heartbeat)
+        group = self.machine(at).groups[name]
+        assigned = group.assigned(member.member_id)
+        names = {topic.topic_id: topic.name for topic in group.facts.values()}
+        is_settled = group.is_settled(member.member_id)
+        return HeartbeatResult(group.epoch, assigned, names, member.session_timeout_ms, is_settled)
+
+    # -- transactions ----------------------------------------------------------------------------------------------
+
+    async def commit_enlisted(
+        self, at: GroupId, name: str, commit: commands.Commit, enlist: Callable[[], Awaitable[None]], timeout_ms: int
+    ) -> list[RaftmqError | None]:
+        """Commit a consumer group's offsets as part of a transaction, after calling `enlist` to add the group to that
+        transaction.
+
+        This order ensures that the group is notified when the transaction commits or aborts, so that no offset stays
+        pending forever.
+
+        Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
+        enlist again.
+        """
+        self.machine(at).expect_possible(name, commit)
+        enlistments = self._enlistments_of(at)
+        enlistment = enlistments.begin(commit.producer_id)
+        try:
+            await enlist()
+            self._enlistments_of(at)  # voids the enlistment if the term has changed
+            if enlistment.is_void:
+                raise NotReady("the offsets were not committed, because the transaction may have just ended: try again")
+            return await self.change(at, name, commit, timeout_ms)
+        finally:
+            enlistments.end(enlistment)
+
+    async def end_transaction(self, at: GroupId, groups: Sequence[str], end: TransactionEnd, timeout_ms: int) -> None:
+        """Commit or abort the offsets that a producer's transaction has pending in the consumer groups `groups`.
+
+        This is idempotent, and harmless for a group that no longer exists. Raises the errors of ``Proposals.change`` if
+        the change cannot be replicated.
+        """
+        self._enlistments_of(at).void(end.producer_id)
+        change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
+        await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
+
+    def _enlistments_of(self, at: GroupId) -> Enlistments:
+        """Return the tracker of the transactional offset commits that are waiting for their consumer group to be added
+        to a transaction. There is one tracker per Raft term.
+
+        Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
+        """
+        term = self.proposals.led(at).node.term
+        known_term, enlistments = self._enlistments.get(at, (term, None))
+        if enlistments is None or known_term != term:
+            if enlistments is not None:
+                enlistments.void_all()
+            enlistments = Enlistments()
+            self._enlistments[at] = term, enlistments
+        return enlistments
+
+    # -- waiting ---------------------------------------------------------------------------------------------------
+
+    async def _wait(self, at: GroupId, name: str, wait_s: float) -> None:
+        changed = self._changes.setdefault((at, name), asyncio.Event())
+        try:
+            async with asyncio.timeout(wait_s):
+                await changed.wait()
+        except TimeoutError:
+            pass
+
+    def _wake_waiting(self, at: GroupId, name: str) -> None:
+        changed = self._changes.pop((at, name), None)
+        if changed is not None:
+            changed.set()
+
+    # -- maintenance -----------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        try:
+            while True:
+                await next_turn(INTERVAL_S)
+                self.look()
+                if not (self._sessions or self._changes or self._tending):
+                    await self._local_partitions.until_coordinating(GroupsMachine)
+        finally:
+            for task in self._tending.values():
+                task.cancel()
+
+    def look(self) -> None:
+        """Run periodic maintenance: expire members, apply topic changes, and wake callers whose group has a new
+        coordinator.
+
+        Each Raft group gets its own task, so that one without a quorum does not delay the others.
+        """
+        now = self._clock.tick()
+        led = self._led()
+        for at in self._sessions.keys() - set(led):
+            del self._sessions[at]
+            self._checked.pop(at, None)
+            self._begun.pop(at, None)
+        for at, name in list(self._changes):
+            if at not in led:
+                self._wake_waiting(at, name)
+        for at, task in list(self._tending.items()):
+            if task.done():
+                del self._tending[at]
+                task.result()
+        for at in led:
+            if at not in self._tending and self.machine(at).groups and (due := self._due(at, now)):
+                self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-groups-{at}")
+
+    def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+        due: list[tuple[str, Change]] = []
+        for name, member_id, why in self._session(at).lapsed(now):
+            _log.info("group member expired", group=name, member=member_id, reason=why)
+            due.append((name, commands.Expire(member_id, why)))
+        return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
+
+    async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
+        """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
+        sessions = self._sessions.get(at)
+        answers = await asyncio.gather(
+            *(self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due), return_exceptions=True
+        )
+        for (name, change), answer in zip(due, answers, strict=True):
+            is_decided = not isinstance(answer, BaseException) or isinstance(answer, UnknownMember | UnknownGroup)
+            if sessions is not None and isinstance(change, commands.Expire) and is_decided:
+                sessions.decided(name, change.member_id)
+        for answer in answers:
+            if isinstance(answer, BaseException) and not isinstance(answer, RaftmqError):
+                raise answer
+
+    def _led(self) -> list[GroupId]:
+        led = self._local_partitions.replicas.coordinated.items()
+        return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
+
+    def _session(self, at: GroupId) -> Sessions:
+        """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
+        group = self.proposals.led(at)
+        known = self._sessions.get(at)
+        if known is None or known.term != group.node.term:
+            known = self._sessions[at] = Sessions(group.node.term, self.machine(at), self._clock.tick(), self.grace_ms)
+        return known
+
+    def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+        """Return the commands that mark consumer groups without members as empty, and that expire them after the
+        retention time.
+
+        Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
+        empty.
+        """
+        if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
+            return []
+        self._next_rest[at] = Tick(now + REST_LOOK_MS)
+        machine, retention = self.machine(at), self._offsets_retention_ms
+        log_tick = self.proposals.led(at).stamp(now, self._clock.wall_ms())[0]
+        due: list[tuple[str, Change]] = []
+        for name, group in sorted(machine.groups.items()):
+            if group.members or group.classic is not None or group.pending or not retention:
+                continue
+            if not group.resting_since:
+                due.append((name, commands.MarkEmpty()))
+            elif log_tick - retention >= max(group.resting_since, group.last_committed):
+                due.append((name, commands.ExpireGroup(group.resting_since, log_tick - retention)))
+            elif not due and log_tick - machine.log_tick >= TIME_PASSES_MS:
+                due.append((name, commands.MarkEmpty()))
+        return due
+
+    def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
+        """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in the Raft group `at`
+        have been updated with the current topic metadata.
+        """
+        has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
+        if not has_heard or self._changed_topics(at):
+            raise NotReady("some consumer groups have not received the topic's metadata yet")
+
+    def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
+        """Return the commits that start consumer groups at offset 0 in partitions that were added to their topics."""
+        image = self._image()
+        if self._begun.get(at) is image.topics or not self._is_current():
+            return []
+        changes = begin_added(self.machine(at).groups.values(), image)
+        if not changes:
+            self._begun[at] = image.topics
+        return changes
+
+    def _changed_topics(self, at: GroupId) -> list[tuple[str, Change]]:
+        """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
+        be stale.
+        """
+        image, machine = self._image(), self.machine(at)
+        epochs = sum(group.epoch for group in machine.groups.values())
+        checked, checked_epochs = self._checked.get(at, (None, 0))
+        if (checked is image and checked_epochs == epochs) or not self._is_current():
+            return []
+        changes: list[tuple[str, Change]] = []
+        for name, group in sorted(machine.groups.items()):
+            facts = self._facts(sorted({topic for member in group.members.values() for topic in member.topics}), group)
+            known = {key.topic_id for key in (*group.offsets, *group.owners, *group.pending)}
+            deleted = tuple(sorted(it for it in known if image.has_heard_of(it) and it not in image.topic_names))
+            if deleted or {topic.name: topic for topic in facts} != group.facts:
+                changes.append((name, commands.TopicsChanged(facts, deleted)))
+        if not changes:
+            self._checked[at] = (image, epochs)
+        return changes
+
+    def _facts(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
+        """Return the metadata of the existing topics among `names`. If the consumer group has newer metadata for a
+        topic than this node, stored by the previous coordinator, that version is used.
+        """
+        image = self._image()
+        known = {} if group is None else group.facts
+        facts: list[TopicMetadata] = []
+        for name in names:
+            topic = image.topics.get(name)
+            if name in known and _is_newer(known[name], topic, image):
+                facts.append(known[name])
+            elif topic is not None and topic.kind is TopicKind.RECORDS:
+                facts.append(_facts_of(topic, image))
+        return tuple(facts)
+
+
+def _is_newer(known: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
+    """Return whether a group knows a newer topic than `image`, or more partitions of it. Topics never shrink."""
+    if topic is not None and topic.topic_id == known.topic_id:
+        return known.partitions > len(topic.partitions)
+    return not image.has_heard_of(known.topic_id)
+
+
+def _facts_of(topic: TopicRecord, image: MetadataImage) -> TopicMetadata:
+    racks = tuple(
+        frozenset(
+            image.nodes[replica.node].rack
+            for replica in partition.replicas
+            if replica.node in image.nodes and image.nodes[replica.node].rack
+        )
+        for partition in topic.partitions
+    )
+    return TopicMetadata(topic.name, topic.topic_id, len(topic.partitions), racks if any(racks) else ())

@@ -1,0 +1,123 @@
+"""Batches changes to an internal topic: all changes from one pass of the event loop share a log entry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar, cast
+
+from raftmq.common.ids import GroupId
+from raftmq.errors import DeadlineExceeded, NoLeader, NotLeader, Outcome, RaftmqError
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.replica import Replica
+
+COMMAND_TIMEOUT_MS = 10_000
+ENTRY_BYTES_MAX = 1024 * 1024
+"""Changes share an entry up to this size. A single change may be this large."""
+
+
+ChangeT = TypeVar("ChangeT")
+ResultT = TypeVar("ResultT")
+Encode = Callable[[Sequence[tuple[str, ChangeT]]], tuple[int, bytes]]
+"""A function that encodes (name, change) pairs as one command, and returns its version and body."""
+
+
+@dataclass(slots=True)
+class _PendingProposal(Generic[ChangeT, ResultT]):
+    name: str
+    change: ChangeT
+    size: int
+    answer: asyncio.Future[ResultT]
+
+
+class Proposals(Generic[ChangeT, ResultT]):
+    """Proposes a coordinator's state changes to Raft in batches, and returns the result of each change to its
+    caller.
+    """
+
+    def __init__(self, local_partitions: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
+        self._local_partitions = local_partitions
+        self._clock = clock
+        self._encode = encode
+        self._waiting: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.entries = 0
+        """The number of entries proposed so far. `changes` counts the changes in them."""
+        self.changes = 0
+
+    def led(self, at: GroupId) -> Replica:
+        """Return this node's replica of the Raft group `at`, which must be the leader.
+
+        Raises NotLeader if it is not, and NoLeader until it has applied the first entry of its term.
+        """
+        group = self._local_partitions.replicas.group(at)
+        if group is None or not group.is_leader:
+            raise NotLeader("this node does not coordinate the group")
+        if not group.can_serve():
+            raise NoLeader("the coordinator was just elected and is not ready yet: try again")
+        return group
+
+    async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
+        """Replicate a change to the consumer group or transactional id `name`, and return the state machine's result.
+
+        Raises the error with which the state machine rejects the change, NotLeader or NoLeader. The outcome is unknown
+        after DeadlineExceeded or LeadershipLost.
+        """
+        self.led(at)
+        loop = asyncio.get_running_loop()
+        size = len(self._encode([(name, change)])[1])
+        waiting = _PendingProposal[ChangeT, ResultT](name, change, size, loop.create_future())
+        queue = self._waiting.setdefault(at, [])
+        if not queue:
+            loop.call_soon(self._propose, at)
+        queue.append(waiting)
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                result = await waiting.answer
+        except TimeoutError:
+            raise DeadlineExceeded("the change was not committed in time", outcome=Outcome.UNKNOWN) from None
+        if isinstance(result, RaftmqError):
+            raise result
+        return result
+
+    def _propose(self, at: GroupId) -> None:
+        """Batch the pending changes for the Raft group `at` into log entries, and propose them in order of arrival.
+
+        The order is kept because tasks start in order of creation, and each proposes at once.
+        """
+        part: list[_PendingProposal[ChangeT, ResultT]] = []
+        size = 0
+        for waiting in self._waiting.pop(at):
+            if part and size + waiting.size > ENTRY_BYTES_MAX:
+                self._start(at, part)
+                part, size = [], 0
+            part.append(waiting)
+            size += waiting.size
+        self._start(at, part)
+
+    def _start(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
+        task = asyncio.create_task(self._commit(at, part), name=f"changes-{at}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _commit(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
+        try:
+            group = self.led(at)
+            stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
+            version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
+            self.entries += 1
+            self.changes += len(part)
+            answer = await self._local_partitions.command(
+                at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS
+            )
+        except RaftmqError as error:
+            for waiting in part:
+                if not waiting.answer.done():
+                    waiting.answer.set_exception(error.copy())
+            return
+        for waiting, result in zip(part, cast("list[ResultT]", answer), strict=True):
+            if not waiting.answer.done():
+                waiting.answer.set_result(result)

@@ -1,0 +1,419 @@
+"""Runs the replicas' I/O on asyncio: writes on a storage thread, reads on reader threads, and ticks on timers.
+
+One pass of the event loop makes one round. While the storage thread writes and syncs, further rounds queue up; the
+thread then takes them, writes one batch and syncs once: that is the group commit.
+
+    loop:     inputs ── wake ──> round() ── frames leave ──┐            persisted() <── call_soon_threadsafe ──┐
+    storage:                                               └─> queue ──> write (one batch) ──> sync ───────────┘
+
+A failed write or sync is fatal: the driver stops permanently and calls ``failed``, which ends the process. An
+unexpected error while the replicas are processed is fatal too, because an interrupted round has taken work out of the
+Raft cores that will never be written, and later rounds would report it as durable. A *stalled* write (nothing was
+applied) is retried a little later on the storage thread, while the event loop keeps running. It means that RocksDB is
+behind or the disk is full, and other nodes see this node as one whose disk hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter, itemgetter
+from queue import Empty, SimpleQueue
+from statistics import median_low
+from typing import TypeVar
+
+import structlog
+
+from raftmq.common.histogram import Histogram
+from raftmq.common.ids import Generation, LogIndex, Offset, Tick
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.errors import DataLoss, Unavailable
+from raftmq.node.io_interfaces import (
+    BatchRow,
+    PutEntries,
+    StorageError,
+    StorageExhausted,
+    StorageStalled,
+    Store,
+    WriteOp,
+)
+from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
+from raftmq.node.replica.manager import ReplicaManager
+
+T = TypeVar("T")
+
+_log = structlog.get_logger(__name__)
+_must_sync = attrgetter("must_sync")
+
+STALL_PAUSE_MAX_S = 0.1
+"""Maximum pause between retries of a stalled write. The stall may end early, or the driver may be stopped."""
+STALL_WARN_S = 1.0
+SLOW_SYNC_S = 0.5
+"""A sync that takes this long counts as slow. Healthy disks sync in milliseconds. A replica that lags for longer than
+`replica_lag_max_ms` is not in sync."""
+SYNCS_JUDGED, SYNCS_JUDGED_S = 3, 120.0
+"""Whether a disk is slow is decided from this number of syncs, all of which must have ended within this number of
+seconds."""
+STALL_TIMEOUT_S = 2.0
+"""How long a stopping driver waits for a stall to end. No response that depends on the stalled writes has been sent."""
+IDLE_SETTLE_S = 0.05
+GATHER_S = 0.005
+"""Maximum time that a round waits for a disk that is syncing. Inputs that arrive meanwhile could not be synced sooner
+anyway, and share the round's frames and writes. A hung disk delays heartbeats by no more than this."""
+WRITE_BYTES = 4 * 1024 * 1024
+"""Rounds are combined into one write until their entries reach this size. RocksDB takes a batch with the GIL held, so
+writing the whole backlog of a disk that hung for seconds would block heartbeats for several more seconds."""
+
+
+class SystemClock:
+    """The system's monotonic clock and wall clock."""
+
+    def tick(self) -> Tick:
+        return Tick(time.monotonic_ns() // 1_000_000)
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+
+@dataclass(slots=True)
+class DriverStats:
+    """Storage statistics since the process started. Times are in seconds. The storage thread updates them."""
+
+    queue: Histogram = field(default_factory=Histogram)
+    """How long rounds waited for the storage thread."""
+    write: Histogram = field(default_factory=Histogram)
+    sync: Histogram = field(default_factory=Histogram)
+    rounds: int = 0
+    """Number of rounds written. Several rounds may share one write and one sync."""
+    stalls: int = 0
+    """Number of write attempts that stalled."""
+    stalled: str = ""
+    """Why the current write is stalled, or the empty string."""
+    busy_since: float | None = None
+    """The ``time.monotonic()`` at which the write or sync in progress began."""
+    recent_syncs: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SYNCS_JUDGED))
+    """The end time and duration of the latest syncs."""
+
+    def slow_sync_s(self, now: float) -> float:
+        """Return the typical sync time in seconds if most recent syncs were slow. Return 0 if the disk keeps up or has
+        been mostly idle. `now` is ``time.monotonic()``."""
+        syncs = tuple(self.recent_syncs)
+        if max(map(itemgetter(1), syncs), default=0.0) < SLOW_SYNC_S:
+            return 0.0
+        recent = [took for ended, took in syncs if now - ended < SYNCS_JUDGED_S]
+        typical = median_low(recent) if len(recent) == SYNCS_JUDGED else 0.0
+        return typical if typical >= SLOW_SYNC_S else 0.0
+
+
+class FatalErrors:
+    """A context manager that treats any exception as fatal: it passes the exception to `fail`, which stops the node,
+    and suppresses it. Hot paths use ``try`` instead, which costs nothing.
+    """
+
+    __slots__ = ("_fail",)
+
+    def __init__(self, fail: Callable[[BaseException], None]) -> None:
+        self._fail = fail
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        self._fail(error)
+        return True
+
+
+class Driver:
+    """Runs the disk I/O and timers of a ``ReplicaManager`` on asyncio. ``failed`` is called at most once, on the event
+    loop, when this process must stop."""
+
+    def __init__(self, store: Store, failed: Callable[[BaseException], None]) -> None:
+        self.stats = DriverStats()
+        self._store = store
+        self._failed = failed
+        self._fatal_errors = FatalErrors(self.fail)
+        self._replicas: ReplicaManager | None = None
+        self._loop = asyncio.get_running_loop()
+        self._round_due = False
+        self._gathering: asyncio.TimerHandle | None = None
+        """The timer of the round that is waiting for a sync to end."""
+        self._syncing = 0
+        """Number of rounds whose sync has not been reported yet."""
+        self._handed = 0
+        """Rounds that the storage thread has not reported yet."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._armed_for = Tick(0)
+        self._queue: SimpleQueue[Round | None] = SimpleQueue()
+        self._writer = threading.Thread(target=self._write_rounds, name="raftmq-storage", daemon=True)
+        self._readers = ThreadPoolExecutor(2, thread_name_prefix="raftmq-reader")
+        self._unsettled = False
+        self._is_slow = False
+        """The disk state that was last logged."""
+        self._stopped = False
+        self._broken: BaseException | None = None
+
+    def start(self, replicas: ReplicaManager) -> None:
+        self._replicas = replicas
+        self._writer.start()
+        self.wake()
+
+    async def stop(self) -> None:
+        """Finish the queued disk writes, then stop. No writes or responses follow."""
+        if self._stopped:
+            return
+        self._run_round()
+        self._end()
+        self._queue.put(None)
+        await self._loop.run_in_executor(None, self._writer.join)
+        await self._loop.run_in_executor(None, self._readers.shutdown)
+
+    @property
+    def queued_rounds(self) -> int:
+        """The number of write batches (rounds) that are waiting for the storage thread."""
+        return self._queue.qsize()
+
+    async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
+        """Read batches from disk on a reader thread. Raises DataLoss if the stored data cannot be read."""
+        read = partial(self._store.read_batches, generation, offset, end, max_bytes)
+        return await self._for_reader(read, generation, f"the records at offset {offset}")
+
+    async def read_entries(
+        self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
+    ) -> list[LogEntry]:
+        """Run ``Store.read_entries`` on a reader thread. Raises DataLoss if the stored data cannot be read."""
+        read = partial(self._store.read_entries, generation, first, last, max_bytes)
+        return await self._for_reader(read, generation, f"the log from entry {first} on")
+
+    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+        """Run `work` on a reader thread and return its result. Raises DataLoss if the stored data cannot be read."""
+        return await self._for_reader(partial(work, self._store), generation, what)
+
+    async def _for_reader(self, read: Callable[[], T], generation: Generation, what: str) -> T:
+        try:
+            return await self._loop.run_in_executor(self._readers, read)
+        except StorageError as error:
+            _log.error("reading for a client failed", generation=generation, what=what, error=str(error))
+            raise DataLoss(f"{what} cannot be read on this node") from error
+        except StorageExhausted as error:
+            _log.warning("reading for a client failed", generation=generation, what=what, error=str(error))
+            raise Unavailable(f"{what} cannot be read on this node now: {error}") from error
+
+    def wake(self) -> None:
+        """Schedule the replicas' pending work for the end of this event loop iteration, or shortly after if the disk is
+        syncing."""
+        if self._round_due or self._stopped:
+            return
+        self._round_due = True
+        if self._syncing:
+            self._gathering = self._loop.call_later(GATHER_S, self._run_round)
+        else:
+            self._loop.call_soon(self._run_round)
+
+    # -- on the loop -------------------------------------------------------------------------------------------------
+
+    def _run_round(self) -> None:
+        self._round_due = False
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        if self._stopped or self._replicas is None:
+            return
+        try:
+            made, reads = self._replicas.round()
+            if made is not None and (made.ops or made.must_sync or self._handed):
+                made.queued_at = time.monotonic()
+                self._syncing += made.must_sync
+                self._handed += 1
+                self._queue.put(made)
+            elif made is not None:
+                # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
+                self._replicas.persisted(made)
+            for order in reads:
+                self._readers.submit(self._read, order)
+            self.rearm()
+        except Exception as error:  # noqa: BLE001
+            self.fail(error)
+
+    def rearm(self) -> None:
+        """Reschedule the event loop timer for the earliest deadline of any replica on this node."""
+        if self._stopped or self._replicas is None:
+            return
+        deadline = self._replicas.next_deadline()
+        if self._timer is not None:
+            if deadline == self._armed_for:
+                return
+            self._timer.cancel()
+        self._armed_for = deadline
+        delay = max(0, deadline - SystemClock().tick()) / 1000
+        self._timer = self._loop.call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        if self._stopped or self._replicas is None:
+            return
+        with self._fatal_errors:
+            self._replicas.tick()
+            if not self._round_due:
+                self.rearm()
+
+    def _persisted(self, rounds: list[Round]) -> None:
+        if self._stopped or self._replicas is None:
+            return
+        self._handed -= len(rounds)
+        self._syncing -= sum(map(_must_sync, rounds))
+        try:
+            for done in rounds:
+                self._replicas.persisted(done)
+        except Exception as error:  # noqa: BLE001
+            self.fail(error)
+        if self._gathering is not None:
+            self._run_round()
+
+    def _read_back(self, result: ReadResult) -> None:
+        if not self._stopped and self._replicas is not None:
+            with self._fatal_errors:
+                self._replicas.read_done(result)
+
+    def _read_failed(self, order: ReadOrder, error: StorageError) -> None:
+        """Report that a replica's log cannot be read. This affects only that replica, not the node, because other
+        replicas hold the same entries."""
+        if not self._stopped and self._replicas is not None and self._replicas.read_failed(order, str(error)):
+            _log.error("reading the log failed", group=order.group, first=order.first, error=str(error))
+
+    def fatal(self) -> FatalErrors:
+        """Return a context manager that stops the node on any exception. Use it for calls into the replica manager,
+        which cannot continue safely after one."""
+        return self._fatal_errors
+
+    def fail(self, error: BaseException) -> None:
+        """Stop permanently because storage or the replica manager failed. Other components that see such a failure also
+        call this."""
+        if self._broken is None:
+            self._broken = error
+            self._end()
+            self._failed(error)
+
+    def _end(self) -> None:
+        self._stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # -- on the storage thread ----------------------------------------------------------------------------------------
+
+    def _write_rounds(self) -> None:
+        try:
+            while (rounds := self._next_rounds()) is not None:
+                self._write_and_sync(rounds)
+                self._post(partial(self._persisted, rounds))
+        except Exception as error:  # noqa: BLE001
+            # After any error, the state of the disk is unknown.
+            self._post(partial(self.fail, error))
+
+    def _write_and_sync(self, rounds: list[Round]) -> None:
+        stats = self.stats
+        began = stats.busy_since = time.monotonic()
+        ops: list[WriteOp] = []
+        must_sync = False
+        for each in rounds:
+            stats.queue.add(began - each.queued_at)
+            ops += each.ops
+            must_sync |= each.must_sync
+        stats.rounds += len(rounds)
+        if ops:
+            self._write(ops)
+            written = time.monotonic()
+            stats.write.add(written - began)
+            began = written
+        if must_sync:
+            self._store.sync()
+            ended = time.monotonic()
+            took = ended - began
+            stats.sync.add(took)
+            stats.recent_syncs.append((ended, took))
+            if took >= SLOW_SYNC_S or self._is_slow:
+                self._log_disk_state(stats.slow_sync_s(ended))
+            self._unsettled = True
+        stats.busy_since = None
+
+    def _log_disk_state(self, slow_sync_s: float) -> None:
+        if bool(slow_sync_s) is self._is_slow:
+            return
+        self._is_slow = bool(slow_sync_s)
+        if self._is_slow:
+            _log.warning("the disk is slow", sync_s=round(slow_sync_s, 1))
+        else:
+            _log.info("the disk keeps up again")
+
+    def _next_rounds(self) -> list[Round] | None:
+        """Return the queued write batches (rounds), at least one and at most about ``WRITE_BYTES``, or None when the
+        driver stops."""
+        try:
+            first = self._queue.get(timeout=IDLE_SETTLE_S if self._unsettled else None)
+        except Empty:
+            self._store.settle()
+            self._unsettled = False
+            first = self._queue.get()
+        if first is None:
+            return None
+        rounds, size = [first], 0
+        while not self._queue.empty() and (size := size + _size(rounds[-1])) < WRITE_BYTES:
+            another = self._queue.get()
+            if another is None:
+                self._queue.put(None)
+                break
+            rounds.append(another)
+        return rounds
+
+    def _write(self, ops: list[WriteOp]) -> None:
+        began = time.monotonic()
+        warned = False
+        while True:
+            try:
+                self._store.write(ops)
+                break
+            except StorageStalled as stall:
+                self.stats.stalls += 1
+                self.stats.stalled = str(stall)
+                waited = time.monotonic() - began
+                if not warned and waited > STALL_WARN_S:
+                    warned = True
+                    _log.warning("storage is stalled; writes wait", seconds=round(waited, 1), reason=str(stall))
+                if self._stopped and waited > STALL_TIMEOUT_S:
+                    raise StorageExhausted(
+                        f"this node is shutting down and cannot finish its pending writes: {stall}"
+                    ) from stall
+                time.sleep(min(stall.pause_s, STALL_PAUSE_MAX_S))
+        self.stats.stalled = ""
+        if warned:
+            _log.info("storage takes writes again", seconds=round(time.monotonic() - began, 1))
+
+    def _post(self, call: Callable[[], None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(call)
+        except RuntimeError:
+            # The loop is closed: the process is ending, and the result is of no use.
+            _log.debug("a storage result came after the event loop had closed")
+
+    # -- on a reader thread ------------------------------------------------------------------------------------------
+
+    def _read(self, order: ReadOrder) -> None:
+        try:
+            entries = self._store.read_entries(order.generation, order.first, order.last, order.max_bytes)
+        except StorageError as error:
+            self._post(partial(self._read_failed, order, error))
+        except Exception as error:  # noqa: BLE001  otherwise the reader of these entries would wait forever
+            self._post(partial(self.fail, error))
+        else:
+            self._post(partial(self._read_back, ReadResult(order, tuple(entries))))
+
+
+def _size(made: Round) -> int:
+    """Return the size of the log entries in a write batch (round), in bytes. Its other writes are small."""
+    return sum(entry.size for op in made.ops if isinstance(op, PutEntries) for entry in op.entries)

@@ -1,0 +1,160 @@
+"""The output of one processing round over all replicas: writes, messages and reads for the driver or the simulator to
+execute."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, Transport, WriteOp
+
+AT_ONCE = 16
+"""Number of waiting groups that retry per link and round."""
+
+HasRoom = Callable[[NodeId, Channel, int], bool]
+"""The signature of ``interfaces.Transport.has_room``."""
+
+
+class LinkFlowControl:
+    """Flow control for this node's links to its peers, shared by all groups that have entries to send.
+
+    Each group has its own window and knows nothing of the others. A node that comes back is behind in all groups at
+    once, and no send queue can hold what they would send together. The stream would be reset with everything queued in
+    it, and the entries would be read and encoded again and again. So a leader checks for capacity before it reads or
+    sends entries:
+
+        entries to send ──takes──> sent
+                            └──> an empty append; waits ──capacity is free──> retries, a few groups at a time
+    """
+
+    def __init__(self, has_room: HasRoom = lambda *_: True) -> None:
+        self._has_room = has_room
+        self._taken: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
+        """Bytes that this round is going to send."""
+        self._waiting: dict[tuple[NodeId, Channel], dict[GroupId, None]] = {}
+        """The groups that are waiting for each link, in order of arrival."""
+
+    def takes(self, group: GroupId, node: NodeId, channel: Channel) -> bool:
+        """Return whether the link to `node` has capacity for more log entries. If not, the Raft group `group` is put on
+        a waiting list, and ``next`` returns it once there is capacity.
+        """
+        if self._has_room(node, channel, self._taken[node, channel]):
+            return True
+        self._waiting.setdefault((node, channel), {})[group] = None
+        return False
+
+    def fill(self, node: NodeId, channel: Channel, size: int) -> None:
+        """Count `size` bytes that are about to be sent to `node` against the capacity of its link."""
+        self._taken[node, channel] += size
+
+    def begin(self) -> None:
+        """Reset the byte counts at the start of a processing round. The bytes of the previous round are in the send
+        queues by now.
+        """
+        self._taken.clear()
+
+    def next(self) -> list[GroupId]:
+        """Return the Raft groups that were waiting to send entries and whose link has capacity again. Call this in
+        every processing round, and at every heartbeat because nothing else may start a round."""
+        found: list[GroupId] = []
+        if not self._waiting:
+            return found
+        for link in [link for link in self._waiting if self._has_room(*link, 0)]:
+            waiting = self._waiting[link]
+            first = list(islice(waiting, AT_ONCE))
+            for group in first:
+                del waiting[group]
+            if not waiting:
+                del self._waiting[link]
+            found += first
+        return found
+
+
+@frozen
+class ReadOrder:
+    """A request to read entries from disk, off the event loop, and pass them to ``ReplicaManager.read_done``.
+
+    ``reader`` is the follower that needs them, or None for the state machine.
+    """
+
+    group: GroupId
+    generation: Generation
+    first: LogIndex
+    last: LogIndex
+    max_bytes: int
+    reader: ReplicaId | None
+    epoch: int
+    """The epoch of the group's ``ReadBack``, which changes when the log is truncated."""
+
+
+@frozen
+class PersistMark:
+    """The log position of one replica that a write batch makes durable. It is reported to ``RaftNode.persisted`` after
+    the sync.
+    """
+
+    group: GroupId
+    generation: Generation
+    term: Term
+    index: LogIndex
+
+
+class Round:
+    """One batch of disk writes, and the actions that must wait until it is durable.
+
+    Rounds are written and become durable in the order in which they were made; several may share one write and one
+    sync. A round with ``must_sync`` False carries derived state only: it may become durable at any later time.
+    """
+
+    installed: tuple[tuple[GroupId, Generation], ...] = ()
+    """The replicas that resume from a snapshot once the round is durable, each with its new generation."""
+    written: tuple[Callable[[], None], ...] = ()
+    """Callbacks to run when the round is written, whether or not it is durable."""
+    queued_at = 0.0
+    """When the driver queued it for the storage thread, by that driver's clock in seconds."""
+
+    def __init__(
+        self, number: int, ops: Iterable[WriteOp] = (), marks: Iterable[PersistMark] = (), must_sync: bool = False
+    ) -> None:
+        self.number = number
+        self.ops = [*ops]
+        self.marks = [*marks]
+        self.after: list[tuple[NodeId, GroupMessage]] = []
+        """Messages that must wait until the round is durable."""
+        self.must_sync = must_sync
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the round has no writes and nothing waits for it."""
+        return not (self.ops or self.marks or self.after or self.written)
+
+
+class RoundOutput:
+    """Collects the output of one round. Messages are grouped by node and channel, so that each gets one frame per
+    round."""
+
+    def __init__(self, number: int, links: LinkFlowControl | None = None) -> None:
+        self.links = links or LinkFlowControl()
+        self.round = Round(number)
+        self.reads: list[ReadOrder] = []
+        self._messages: dict[tuple[NodeId, Channel], list[GroupMessage]] = {}
+
+    def send(self, node: NodeId, message: GroupMessage, channel: Channel = Channel.RAFT) -> None:
+        self._messages.setdefault((node, channel), []).append(message)
+
+    def send_frames(self, transport: Transport) -> None:
+        """Send the messages gathered so far, in one frame per node and channel, in a fixed order."""
+        for node, channel in sorted(self._messages):
+            transport.send(node, channel, Frame(messages=tuple(self._messages[node, channel])))
+
+
+@frozen
+class ReadResult:
+    """The entries read for a ``ReadOrder``."""
+
+    order: ReadOrder
+    entries: tuple[LogEntry, ...]

@@ -1,0 +1,455 @@
+"""Tracks the groups that this node leads, announces leaders to all nodes, and limits concurrent elections.
+
+A leadership ends before any message for its successor is sent: the node first removes the group from its heartbeats,
+then fails the waiting requests. Leader announcements (notices) are used only for routing. They tell a node without a
+replica where to forward a call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from heapq import heappop, heappush
+from itertools import count
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.raft.errors import NotLeader
+from raftmq.core.raft.membership import quorum_value
+from raftmq.core.raft.types import Membership, Role
+from raftmq.node.io_interfaces import Clock, Frame, LeaderNotice
+from raftmq.node.replica.leader.append import nodes_of
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.install import SnapshotFetch
+
+
+class Barriers:
+    """Linearizable reads: calls that wait until this replica has applied everything acknowledged before they began.
+
+    A barrier requests a read index from the Raft core, which a quorum confirms in a round begun after the request
+    (dissertation, section 6.4), then waits until that index is applied. Watches are simpler: they wait for the high
+    watermark to pass an offset, for long polls.
+
+    Callbacks get True when the condition holds, False when leadership was lost first. Each is called once.
+    """
+
+    def __init__(self) -> None:
+        self._numbers = count(1)
+        self._asked: dict[int, tuple[GroupId, Callable[[bool], None]]] = {}
+        self._applying: dict[GroupId, list[tuple[LogIndex, int, Callable[[bool], None]]]] = {}
+        self._serving: dict[GroupId, list[Callable[[bool], None]]] = {}
+        self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
+
+    def barrier(self, replica: Replica, now: Tick, done: Callable[[bool], None]) -> None:
+        """Start a linearizable read. ``done`` is called with True once it may be served, or with False if this replica
+        does not lead. The caller must schedule the Raft group for processing.
+        """
+        number = next(self._numbers)
+        self._asked[number] = (replica.id, done)
+        try:
+            replica.node.read_index(number, now)
+        except NotLeader:
+            del self._asked[number]
+            done(False)
+
+    def granted(self, replica: Replica, number: int, index: LogIndex | None) -> None:
+        """Handle the Raft core's answer to a linearizable read request. The read waits until `index` is applied, or
+        fails if `index` is None."""
+        asked = self._asked.pop(number, None)
+        if asked is None:
+            return
+        if index is None:
+            asked[1](False)
+        else:
+            heappush(self._applying.setdefault(replica.id, []), (index, number, asked[1]))
+
+    def watch(self, replica: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
+        """Call ``done`` as soon as the record at `offset` is committed. With `stable`, also wait until no transaction
+        before it is open. Return an id to pass to ``unwatch``."""
+        number = next(self._numbers)
+        self._watches.setdefault(replica.id, {})[number] = (offset, stable, done)
+        return number
+
+    def unwatch(self, group_id: GroupId, number: int) -> None:
+        """Cancel a watch. This does nothing if ``done`` was already called."""
+        self._watches.get(group_id, {}).pop(number, None)
+
+    def when_serving(self, replica: Replica, done: Callable[[bool], None]) -> None:
+        """Call ``done`` as soon as this new leader has applied its term's first entry."""
+        self._serving.setdefault(replica.id, []).append(done)
+
+    def progressed(self, replica: Replica) -> None:
+        if replica.id in self._serving and replica.can_serve():
+            for done in self._serving.pop(replica.id):
+                done(True)
+        applying = self._applying.get(replica.id)
+        while applying and applying[0][0] <= replica.machine.applied_index:
+            heappop(applying)[2](True)
+        watches = self._watches.get(replica.id)
+        if watches:
+            ends = replica.machine.next_offset, replica.machine.last_stable_offset
+            for number in [number for number, (offset, stable, _) in watches.items() if offset < ends[stable]]:
+                watches.pop(number)[2](True)
+
+    def follows(self, group_id: GroupId) -> None:
+        """Fail the callbacks that wait for this node to serve as leader, because it is now a follower. It may have been
+        elected and deposed again at once."""
+        for done in self._serving.pop(group_id, []):
+            done(False)
+
+    def lost(self, group_id: GroupId) -> None:
+        """Fail all callbacks of a group that this node no longer leads."""
+        for number, (asked_of, done) in list(self._asked.items()):
+            if asked_of == group_id:
+                del self._asked[number]
+                done(False)
+        self.follows(group_id)
+        for _, _, done in sorted(self._applying.pop(group_id, []), key=lambda item: item[:2]):
+            done(False)
+        for _, _, done in self._watches.pop(group_id, {}).values():
+            done(False)
+
+
+class ReplicaEvents:
+    """Callbacks through which replicas notify the rest of the node. By default they do nothing."""
+
+    def leader_known(self, notice: LeaderNotice) -> None:
+        """Called when a new leader or a new in-sync set of a group becomes known."""
+
+    def group_progressed(self, replica: Replica) -> None:
+        """Called when a local replica has applied entries or changed its role."""
+
+    def snapshot_ordered(self, order: SnapshotFetch) -> None:
+        """Called when a local replica must fetch a snapshot. The snapshot's parts go to
+        ``ReplicaManager.installer``."""
+
+    def campaign_began(self, replica: Replica) -> None:
+        """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
+
+    def leadership_began(self, replica: Replica) -> None:
+        """Called when a local replica is elected leader."""
+
+    def leadership_ended(self, replica: Replica) -> None:
+        """Called when a local replica stops leading, or now leads in another term."""
+
+    def replica_started_over(self, group: GroupId, reason: str) -> None:
+        """Called when a damaged local replica restarts empty. It is marked as suspect until it has caught up."""
+
+    def history_conflict(self, replica: Replica, conflict: str) -> None:
+        """Called when other replicas contradict entries that the local replica has committed.
+
+        ``replica_started_over`` follows if possible.
+        """
+
+    def replica_halted(self, replica: Replica) -> None:
+        """Called when a local replica halts. ``replica.halted`` gives the reason."""
+
+
+class LeaderTable:
+    """The leaders of all groups as known to this node, and its own leaderships. ``known`` holds the latest notice for
+    each group, and only ``learn`` changes it."""
+
+    def __init__(
+        self,
+        me: NodeId,
+        clock: Clock,
+        heartbeats: NodeHeartbeats,
+        barriers: Barriers,
+        events: ReplicaEvents,
+        lag_max: int,
+    ) -> None:
+        self.known: dict[GroupId, LeaderNotice] = {}
+        self._me = me
+        self._clock = clock
+        self._heartbeats = heartbeats
+        self._barriers = barriers
+        self._events = events
+        self._lag_max = lag_max
+        self.untold: dict[GroupId, LeaderNotice] = {}
+        """The notices that ``take_notices`` will return."""
+        self.led: dict[GroupId, Replica] = {}
+        """The groups that this node leads."""
+        self.coordinated: dict[GroupId, Replica] = {}
+        """The internal groups that this node leads: the controller's, and those for consumer groups and
+        transactions."""
+        self.on_coordinating: list[Callable[[], None]] = []
+        self.news = 0
+        """Number of notices accepted so far."""
+        self._vouched: dict[GroupId, Membership] = {}
+        """The configuration whose nodes learn from the heartbeats that this node leads the group."""
+
+    # -- leaderships -------------------------------------------------------------------------------------------------
+
+    def changed(self, replica: Replica) -> bool:
+        """Handle a change of role, term or leader, and return whether a leadership began."""
+        leads = replica.is_leader
+        if replica.leadership is not None and (not leads or replica.leadership.term != replica.node.term):
+            self.end(replica)
+        if not leads:
+            self._barriers.follows(replica.id)
+        self._heartbeats.term_changed(replica.id)
+        if replica.halted is not None:
+            self._events.replica_halted(replica)
+        elif replica.node.role is Role.CANDIDATE:
+            self._events.campaign_began(replica)
+        begins = leads and replica.leadership is None
+        if begins:
+            machine = replica.machine if isinstance(replica.machine, PartitionMachine) else None
+            replica.leadership = PartitionLeader(replica, machine, self._heartbeats, self._clock.tick(), self._lag_max)
+            self.led[replica.id] = replica
+            if machine is None:
+                self.coordinated[replica.id] = replica
+                for began in self.on_coordinating:
+                    began()
+            self._events.leadership_began(replica)
+        leader = replica.node.leader
+        if leader is not None and not leads:
+            self.learn(LeaderNotice(replica.id, replica.node.term, leader.node, ()))
+        return begins
+
+    def end(self, replica: Replica) -> None:
+        """End this node's leadership of the group."""
+        if replica.leadership is not None:
+            self._heartbeats.unlead(replica.id)
+            replica.leadership.lost()
+            replica.leadership = None
+            del self.led[replica.id]
+            self.coordinated.pop(replica.id, None)
+            self._vouched.pop(replica.id, None)
+            self._events.leadership_ended(replica)
+        self._barriers.lost(replica.id)
+
+    def progressed(self, replica: Replica) -> None:
+        """Handle entries that were persisted, committed, applied or acknowledged in a group that this node leads."""
+        assert replica.leadership is not None
+        if replica.node.membership is not self._vouched.get(replica.id):
+            self.vouch(replica)
+        now = self._clock.tick()
+        replica.leadership.progressed(now)
+        if not replica.leadership.all_in_sync:  # replicas leave the set only through ``tick``
+            self._announce(replica, now)
+
+    def vouch(self, replica: Replica) -> None:
+        """If this node leads the replica's Raft group, include that leadership in its heartbeats to all nodes that have
+        a replica of the group."""
+        if replica.leadership is not None:
+            membership = self._vouched[replica.id] = replica.node.membership
+            replica.leadership.voters_changed()
+            nodes = {member.node for member in membership.all} - {self._me}
+            self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
+
+    def tick(self, replica: Replica, now: Tick) -> None:
+        """Recheck the in-sync set, which may shrink when time passes or a peer's state gets worse."""
+        if replica.leadership is not None:
+            replica.leadership.tick(now)
+            self._announce(replica, now)
+
+    # -- notices -----------------------------------------------------------------------------------------------------
+
+    def _announce(self, replica: Replica, now: Tick) -> None:
+        """Announce the leader and the replicas in sync to every node, if they are not what was announced last."""
+        leadership = replica.leadership
+        if leadership is None or not replica.can_serve():
+            return
+        members = tuple(leadership.in_sync.members(now))
+        if leadership.announce(members):
+            notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
+            self.untold[notice.group] = notice
+            self.learn(notice)
+
+    def learn(self, notice: LeaderNotice) -> None:
+        """Store a leader announcement unless a newer one is known. Each term has one leader process, which numbers its
+        announcements."""
+        known = self.known.get(notice.group)
+        if known is not None and known.term > notice.term:
+            return
+        if known is not None and known.term == notice.term and (not notice.in_sync or known.sequence > notice.sequence):
+            return
+        self.known[notice.group] = notice
+        self.news += 1
+        self._events.leader_known(notice)
+
+    def take_notices(self) -> Frame:
+        """Return and clear the leader announcements that are due to be sent to every other node."""
+        untold, self.untold = self.untold, {}
+        return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
+
+    def mine(self) -> Frame | None:
+        """Return leader announcements for all Raft groups that this node leads, for a peer that may have missed
+        them."""
+        notices = tuple(notice for _, notice in sorted(self.known.items()) if notice.leader == self._me)
+        return Frame(notices=notices) if notices else None
+
+
+PLACES = 32
+PLACES_MIN = 2
+TRIES = 50
+FIRST_WORD = 3
+"""Number of election timeouts that other replicas let pass for the preferred leader of a new group. The count restarts
+whenever its node wins an election, because this group's turn may still come."""
+
+
+class ElectionLimiter:
+    """Limits the number of concurrent elections across all groups on a node.
+
+    A node that is given a thousand partitions, or learns that the leader of as many is dead, would request votes in all
+    of them at once. If that takes longer than an election timeout, the responses arrive too late, all replicas campaign
+    again, and hardly any leader is elected. So a replica needs a slot to campaign:
+
+        timer, or new ──campaign_allowed──> slot ──elected, lost, or timed out──> slot for the next in line
+                              └─────> waits ──────────────────────────────────────^
+
+    The number of slots adapts like TCP's congestion window: it halves after an election that timed out, and grows by
+    one after each that finished in time.
+
+    A group that cannot reach a majority needs no slot. It gets no responses, and must not block groups that can elect.
+    In a new group the preferred leader goes first: it may wait long for its slot, and other replicas whose timers
+    expire meanwhile would only take its votes.
+
+    `timeout` returns the election timeout. A slot is held, and a silent node counts as reachable, for at most that
+    long.
+    """
+
+    def __init__(
+        self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, timeout: Callable[[], int]
+    ) -> None:
+        self._hosted = hosted
+        self._heartbeats = heartbeats
+        self._timeout = timeout
+        self._places = PLACES
+        self._cleared: Tick | None = None
+        """When slots were last reclaimed."""
+        self._standing: dict[GroupId, Tick] = {}
+        """The groups that hold a slot, and since when."""
+        self._waiting: dict[GroupId, Term] = {}
+        """The groups that wait for a slot, with the term in which each began to wait."""
+        self._new: dict[GroupId, int] = {}
+        """New groups whose preferred leader is on this node, with the campaigns left. It campaigns at every heartbeat
+        while the other nodes create their replicas."""
+        self._first_word: dict[GroupId, tuple[ReplicaId, int, int]] = {}
+        """New groups with a preferred leader elsewhere: that replica, the timeouts still granted to it, and the last
+        seen version of its node's led set."""
+
+    def add(self, group_id: GroupId, now: Tick) -> None:
+        """Register a new group that the local replica should lead."""
+        self._new[group_id] = TRIES
+        self._stand([group_id], now)
+
+    def leave_to(self, group_id: GroupId, first: ReplicaId) -> None:
+        """Register a new Raft group whose preferred leader is another replica, `first`, so that the local replica
+        delays its own election.
+        """
+        self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
+
+    def entered(self, replica: Replica) -> None:
+        """Stop treating the replica's Raft group as newly created once it has entered its first term. Call this
+        whenever the term may have changed."""
+        if replica.node.term:
+            self._new.pop(replica.id, None)
+            self._first_word.pop(replica.id, None)
+
+    def forget(self, group_id: GroupId) -> None:
+        """Forget a removed group."""
+        for known in (self._new, self._first_word, self._waiting, self._standing):
+            known.pop(group_id, None)
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether any Raft groups are waiting for a free election slot."""
+        return bool(self._waiting)
+
+    def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
+        """Return whether the replica may start an election now. If not, it waits for a free election slot
+        (``hold_next``) or lets another replica go first."""
+        if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
+            return True
+        if replica.id in self._standing:
+            return True
+        if self._lets_go_first(replica.id, now):
+            return False
+        if not self._has_free_slot(now):
+            self._waiting.setdefault(replica.id, replica.node.term)
+            return False
+        self._waiting.pop(replica.id, None)
+        self._standing[replica.id] = now
+        return True
+
+    def hold_next(self, now: Tick) -> list[GroupId]:
+        """Start elections in the Raft groups that were waiting for an election slot, while slots are free, unless
+        another replica has already started one. Returns these groups."""
+        held: list[GroupId] = []
+        while self._waiting and self._has_free_slot(now):
+            group_id = next(iter(self._waiting))
+            if self._is_open(group_id, self._waiting.pop(group_id)):
+                held += self._stand([group_id], now)
+        return held
+
+    def ask_again(self, now: Tick) -> list[GroupId]:
+        """Retry the first election of the new Raft groups that this node should lead and that have had none yet. Call
+        this at every heartbeat.
+        """
+        asking = [group_id for group_id in self._new if group_id not in self._waiting]
+        for group_id in asking:
+            self._new[group_id] -= 1
+            if not self._new[group_id]:
+                del self._new[group_id]
+        return self._stand([group_id for group_id in asking if self._is_open(group_id, Term(0))], now)
+
+    def _stand(self, group_ids: list[GroupId], now: Tick) -> list[GroupId]:
+        for group_id in group_ids:
+            self._hosted[group_id].node.campaign(now)
+        return group_ids
+
+    def _has_free_slot(self, now: Tick) -> bool:
+        if len(self._standing) >= self._places and self._cleared != now:
+            self._cleared = now
+            self._clear(now)
+        return len(self._standing) < self._places
+
+    def _lets_go_first(self, group_id: GroupId, now: Tick) -> bool:
+        if group_id not in self._first_word:
+            return False
+        first, timers, version = self._first_word[group_id]
+        newest = self._heartbeats.peer(first.node).held_version
+        if newest != version:
+            timers = FIRST_WORD
+        is_fit = not self._heartbeats.is_gone(first, now, self._timeout()) and not self._heartbeats.is_short(first)
+        if not timers or not is_fit:
+            del self._first_word[group_id]
+            return False
+        self._first_word[group_id] = first, timers - 1, newest
+        return True
+
+    def _is_open(self, group_id: GroupId, term: Term) -> bool:
+        """Return whether the group has no leader and no election has begun since `term`."""
+        node = self._hosted[group_id].node
+        return node.leader is None and node.term == term
+
+    def _can_win(self, replica: Replica, now: Tick) -> bool:
+        timeout = self._timeout()
+
+        def is_there(member: ReplicaId) -> int:
+            return member == replica.me or not self._heartbeats.is_gone(member, now, timeout)
+
+        return bool(quorum_value(replica.node.membership, is_there))
+
+    def _clear(self, now: Tick) -> None:
+        """Reclaim the slots of elections that have finished or timed out."""
+        timeout, late = self._timeout(), False
+        for group_id, since in list(self._standing.items()):
+            if not _is_campaigning(self._hosted[group_id]):
+                self._places = min(PLACES, self._places + 1)
+            elif now - since >= timeout:
+                late = True
+            else:
+                continue
+            del self._standing[group_id]
+        if late:
+            self._places = max(PLACES_MIN, self._places // 2)
+
+
+def _is_campaigning(replica: Replica) -> bool:
+    """Return whether the replica is still campaigning. A new leader counts until a majority has heard from it."""
+    role = replica.node.role
+    return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not replica.can_serve())

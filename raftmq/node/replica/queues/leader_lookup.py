@@ -1,0 +1,90 @@
+"""Looks up the leader of a partition's queues, or of one queue group, among the partitions that this node leads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+
+from raftmq.common.ids import GroupId, Tick
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.partition_reader import led, until_serving
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.queue_leader import OnParked, QueueLeader
+from raftmq.node.replica.queues.record_cache import CACHE_BYTES, RecordCache
+from raftmq.node.replica.queues.settings import SettingsContext
+
+SERVING_MS = 5_000
+"""How long a call waits for a newly elected leader to start serving."""
+
+
+class LocalQueues:
+    """The entry point to the queues of all partitions that this node leads.
+
+    Every method runs on the event loop, and raises NotLeader unless this node leads the partition. ``entropy`` returns
+    the given number of random bytes, and ``settings_context`` returns the context of a partition's topic. `cache_bytes`
+    limits the decoded records of all partitions together.
+    """
+
+    def __init__(
+        self,
+        partitions: LocalPartitions,
+        clock: Clock,
+        entropy: Callable[[int], bytes],
+        settings_context: Callable[[GroupId], SettingsContext],
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        self._partitions = partitions
+        self.clock = clock
+        self._entropy = entropy
+        self._settings_context = settings_context
+        self._cache = RecordCache(cache_bytes)
+        self._leaders: dict[GroupId, QueueLeader] = {}
+        self.on_parked: OnParked = lambda *_: None
+        """The callback for new dead letters. It must be set before the first call."""
+
+    @property
+    def leaders(self) -> Mapping[GroupId, QueueLeader]:
+        """The queue leaders of the partitions that this node leads, or led a moment ago."""
+        return self._leaders
+
+    async def group(self, partition: GroupId, record: QueueGroupRecord) -> QueueGroupLeader:
+        """Return the object that serves a queue group's calls in a partition, waiting briefly if this node has only
+        just been elected leader.
+        """
+        await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
+        return self.leader(partition).group(record)
+
+    def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
+        """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
+        the log, or 0 if this node does not serve the partition.
+        """
+        replica = self._partitions.replicas.led.get(partition)
+        return self.leader(partition).group(record).ready if replica is not None and replica.can_serve() else 0
+
+    def leader(self, partition: GroupId) -> QueueLeader:
+        """Return the object that serves a partition's queue groups in the current term, creating it if necessary.
+        Raises NotLeader.
+        """
+        replica = led(self._partitions.replicas, partition)
+        leader = self._leaders.get(partition)
+        if leader is None or not leader.leads(replica):
+            if leader is not None:
+                leader.close()
+            leader = self._leaders[partition] = QueueLeader(
+                replica, self._partitions, self.clock, self._cache, self._entropy,
+                partial(self._settings_context, partition), self.on_parked, self._leaders.pop,
+            )  # fmt: skip
+        return leader
+
+    def end_waits(self, partitions: Iterable[GroupId]) -> None:
+        """End the receive calls that are waiting in these partitions. Call this when their topic has gained partitions,
+        so that the callers poll all of them from then on."""
+        for partition in partitions:
+            if (leader := self._leaders.get(partition)) is not None:
+                leader.end_waits()
+
+    def expire(self) -> None:
+        """Evict the cached records that have not been used for a while. Call this periodically."""
+        self._cache.expire()

@@ -1,0 +1,387 @@
+"""Reads and caches a partition's records for its queue groups, so that each batch is decoded once for all workers."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from typing import overload
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Offset, QueueId, WallMs
+from raftmq.core.partition.queues.commands import DeliveryOptions, Enqueue
+from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, TIMESTAMP_MAX_MS, decode_records
+from raftmq.core.records.mirrored_batch import record_offsets
+from raftmq.errors import CorruptBatch, NotLeader, NotReady, OffsetOutOfRange, RaftmqError
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.settings import QueueSettings
+from raftmq.v1 import types_pb2
+
+CACHE_BYTES = 64 * 1024 * 1024
+"""Default size limit for the decoded batches of all partitions."""
+RECORD_BYTES = 256
+"""Roughly the memory that a decoded record takes beside its content."""
+IDLE_S = 30.0
+"""A batch that has been unused for this long is evicted."""
+READ_BYTES = 1024 * 1024
+"""How much is read at once for a group that reads sequentially."""
+NEAR_BYTES = READ_BYTES // 16
+"""A read counts as sequential if it skips no more than this."""
+BATCHES_BYTES = 16 * 1024 * 1024
+"""Size of the batches that one caller holds in memory at once. The last batch may exceed it."""
+ENQUEUE_MAX = 16_384
+"""Maximum number of records in one enqueue, which every replica applies in one step. A batch may hold a million."""
+GAP_MIN = 1_024
+"""A gap of a mirrored topic is skipped in one step, instead of offset by offset, if it has at least this size."""
+
+Read = Callable[[Offset, int], Awaitable[list[BatchRow]]]
+"""Reads batches from an offset on, up to a soft limit in bytes. Raises RaftmqError."""
+
+
+class SparseRecords(Sequence[types_pb2.Record]):
+    """The records of a batch that was mirrored from another cluster and has gaps in its offsets, indexed relative to
+    its base offset. Gaps read as empty placeholders and take no memory.
+    """
+
+    def __init__(self, records: Sequence[types_pb2.Record], deltas: Sequence[int], span: int) -> None:
+        self.deltas = deltas
+        self._records = dict(zip(deltas, records, strict=True))
+        self._range = range(span)
+        self._placeholder = types_pb2.Record()
+        for record in records:
+            record.ClearField("offset_delta")  # it is meaningless without the batch
+
+    def __len__(self) -> int:
+        return len(self._range)
+
+    @overload
+    def __getitem__(self, index: int) -> types_pb2.Record: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[types_pb2.Record]: ...
+    def __getitem__(self, index: int | slice) -> types_pb2.Record | list[types_pb2.Record]:
+        if isinstance(index, slice):
+            return [self._records.get(delta, self._placeholder) for delta in self._range[index]]
+        return self._records.get(self._range[index], self._placeholder)
+
+    def is_gap(self, delta: int) -> bool:
+        return delta not in self._records
+
+    def gap_end(self, delta: int) -> int:
+        """Return the delta of the first record from `delta` on, or the batch's end if there is none."""
+        position = bisect_left(self.deltas, delta)
+        return self.deltas[position] if position < len(self.deltas) else len(self)
+
+
+@frozen
+class DecodedBatch:
+    """The decoded records of one batch. It is never empty, and has an element in `records` for each of its offsets."""
+
+    base_offset: Offset
+    records: list[types_pb2.Record] | SparseRecords
+    wall_ms: int
+    size: int
+    """Size in bytes before decoding."""
+    is_readable: bool = True
+    """False if the content does not match the header; `records` are then empty placeholders. Batches are not
+    decompressed on append, so the log may contain a corrupt one, and it must not block the queue."""
+    is_hidden: bool = False
+    """Whether the batch is a transaction marker or was aborted. `records` are then empty placeholders."""
+
+    @property
+    def next_offset(self) -> Offset:
+        return Offset(self.base_offset + len(self.records))
+
+    @property
+    def count(self) -> int:
+        """The number of records, without gaps."""
+        return len(self.records.deltas if isinstance(self.records, SparseRecords) else self.records)
+
+    @property
+    def memory(self) -> int:
+        """Approximate memory use in bytes."""
+        return self.size + RECORD_BYTES * max(1, self.count)
+
+
+class RecordCache:
+    """An LRU cache of decoded batches for all partitions that this node leads, limited to `size_max` bytes. A single
+    batch may be larger."""
+
+    def __init__(self, size_max: int = CACHE_BYTES) -> None:
+        self.size_max = size_max
+        self.size = 0
+        self._used: OrderedDict[tuple[Records, Offset], tuple[int, float]] = OrderedDict()
+        """The size of each batch and the loop time of its last use, least recently used first."""
+
+    def use(self, records: Records, batch: DecodedBatch) -> None:
+        """Mark a batch as recently used, and evict others if necessary."""
+        key = (records, batch.base_offset)
+        size, _ = self._used.pop(key, (0, 0.0))
+        self._used[key] = batch.memory, asyncio.get_running_loop().time()
+        self.size += batch.memory - size
+        while self.size > self.size_max and len(self._used) > 1:
+            self._drop_oldest()
+
+    def expire(self) -> None:
+        """Evict the batches that have been unused for IDLE_S. Call this periodically."""
+        long_ago = asyncio.get_running_loop().time() - IDLE_S
+        while self._used and next(iter(self._used.values()))[1] < long_ago:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        (records, base), (size, _) = self._used.popitem(last=False)
+        self.size -= size
+        records.drop(base)
+
+
+class Records:
+    """The decoded records of one partition, from its log or from the records held outside the log."""
+
+    def __init__(self, read: Read, held: Callable[[], Mapping[int, bytes]], cache: RecordCache) -> None:
+        self._read = read
+        self._held = held
+        self._cache = cache
+        self._batches: dict[Offset, DecodedBatch] = {}
+        """The cached batches by base offset."""
+        self._bases: list[Offset] = []
+        self._bytes = self._count = 0
+        self.mean_bytes = 1
+        """Mean size of the records in memory; at least 1."""
+
+    async def at(self, offset: Offset) -> DecodedBatch | None:
+        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it was
+        trimmed, or another RaftmqError."""
+        found = self.known(offset)
+        if found is not None:
+            return found
+        if offset not in self._held():
+            try:
+                return await self._stored(offset)
+            except OffsetOutOfRange:
+                if offset not in self._held():
+                    raise
+                # The record was held, and the log trimmed, during the read.
+        return unpack_held(offset, self._held()[offset])
+
+    async def _stored(self, offset: Offset) -> DecodedBatch | None:
+        wanted: DecodedBatch | None = None
+        ahead = 0
+        for row in await self._read(offset, READ_BYTES if self._is_sequential(offset) else 1):
+            header = types_pb2.BatchHeader.FromString(row.header)
+            ahead += header.raw_size + RECORD_BYTES * header.count
+            if wanted is not None and ahead > self._cache.size_max:
+                break  # decoded, the batches ahead would be too large: they would drop the wanted one from the cache
+            batch = self._keep(row, header)
+            if batch.base_offset <= offset < batch.next_offset:
+                wanted = batch
+        return wanted
+
+    def _is_sequential(self, offset: Offset) -> bool:
+        """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. If so,
+        the following batches are read ahead. Reads for fair delivery, dead letters and retries are scattered, and
+        decoding a MiB for each would keep the node busy."""
+        at = bisect_right(self._bases, offset) - 1
+        return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
+
+    async def attempt(self, offset: Offset) -> DecodedBatch | RaftmqError:
+        """Return the batch that contains `offset`. An error that affects only this record is returned instead of
+        raised.
+
+        NotLeader and NotReady are still raised, because then no other record can be read either.
+        """
+        try:
+            batch = await self.at(offset)
+        except (NotLeader, NotReady):
+            raise
+        except RaftmqError as error:
+            return error
+        if batch is None:
+            return NotReady(f"the record at offset {offset} is not visible")
+        return batch
+
+    async def batches(self, first: Offset, end: Offset) -> list[DecodedBatch]:
+        """Return the batches with the records in [first, end), as many as fit in memory and at least one. Raises
+        NotReady if `first` is not visible, or another RaftmqError."""
+        found: list[DecodedBatch] = []
+        offset, size = first, 0
+        while offset < end and size < BATCHES_BYTES:
+            batch = await self.at(offset)
+            if batch is None:
+                break
+            found.append(batch)
+            offset, size = batch.next_offset, size + batch.memory
+        if not found:
+            raise NotReady(
+                "the record is not visible to consumers yet: it is uncommitted or follows an open transaction"
+            )
+        return found
+
+    def known(self, offset: Offset) -> DecodedBatch | None:
+        """Return the batch that contains `offset`, if it is in memory."""
+        at = bisect_right(self._bases, offset) - 1
+        if at < 0:
+            return None
+        batch = self._batches[self._bases[at]]
+        if offset >= batch.next_offset:
+            return None
+        self._cache.use(self, batch)
+        return batch
+
+    def drop(self, base: Offset) -> None:
+        """Forget a batch."""
+        gone = self._batches.pop(base)
+        self._bytes -= gone.size
+        self._count -= 0 if gone.is_hidden else gone.count
+        del self._bases[bisect_right(self._bases, base) - 1]
+
+    def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+        """Decode a batch, if it is not in memory yet."""
+        known = self._batches.get(row.base_offset)
+        if known is not None:
+            return known
+        decoded = _decoded(row, header)
+        self._batches[row.base_offset] = decoded
+        insort(self._bases, row.base_offset)
+        self._bytes += decoded.size
+        self._count += 0 if decoded.is_hidden else decoded.count
+        self.mean_bytes = max(1, self._bytes // max(1, self._count))
+        self._cache.use(self, decoded)
+        return decoded
+
+
+def without_messages(row: BatchRow) -> BatchRow:
+    """Return a copy of an aborted batch that has no payload and is flagged as a control batch, so that queue groups
+    skip its offsets.
+    """
+    header = types_pb2.BatchHeader.FromString(row.header)
+    header.flags |= FLAG_CONTROL
+    return replace(row, header=header.SerializeToString(), payload=b"")
+
+
+def _decoded(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+    if header.flags & FLAG_CONTROL and row.span:
+        return DecodedBatch(row.base_offset, SparseRecords((), (), row.span), row.wall_ms, 0)
+    if header.flags & FLAG_CONTROL:
+        return DecodedBatch(row.base_offset, [types_pb2.Record()] * header.count, row.wall_ms, 0, is_hidden=True)
+    try:
+        records = decode_records(header, row.payload)
+    except CorruptBatch:
+        nothing = [types_pb2.Record()] * header.count
+        return DecodedBatch(row.base_offset, nothing, row.wall_ms, len(row.payload), is_readable=False)
+    if row.span:
+        sparse = SparseRecords(records, record_offsets(header, records, 0), row.span)
+        return DecodedBatch(row.base_offset, sparse, row.wall_ms, header.raw_size)
+    return DecodedBatch(row.base_offset, records, row.wall_ms, header.raw_size)
+
+
+_WALL = struct.Struct(">Q")
+_UNREADABLE = 1 << 63
+
+
+def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
+    """Encode a record so that it can be kept after the log is trimmed, with its append time and whether it is
+    readable."""
+    mark = 0 if batch.is_readable else _UNREADABLE
+    return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
+
+
+def held_wall_ms(held: bytes) -> int:
+    """Return the append time of a record that is kept outside the log."""
+    return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
+
+
+def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
+    """Decode a record that is kept outside the log as a batch of one."""
+    record = types_pb2.Record.FromString(held[_WALL.size :])
+    (marked,) = _WALL.unpack_from(held)
+    return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
+
+
+def enqueue_op(
+    queue: QueueId,
+    settings: QueueSettings,
+    first: Offset,
+    batches: Sequence[DecodedBatch],
+    priority_max: int = PRIORITY_MAX,
+    delay_at: Callable[[int], int] = lambda _: 0,
+) -> Enqueue:
+    """Return the operation that adds the records of `batches` from offset `first` on to a queue group's delivery state,
+    at most ENQUEUE_MAX of them.
+
+    `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
+    milliseconds for the batch at an offset.
+    """
+    if isinstance(sparse := batches[0].records, SparseRecords):
+        gap_end = Offset(batches[0].base_offset + sparse.gap_end(first - batches[0].base_offset))
+        if gap_end - first >= GAP_MIN:
+            return Enqueue(queue, first, gap_end, is_gap=True)
+    records: list[types_pb2.Record] = []
+    hidden: list[int] = []
+    options: list[DeliveryOptions] = []
+    for batch in batches:
+        # A batch may begin with records that were already taken: a held record is followed by the batch that it came
+        # from.
+        at = first + len(records)
+        records += batch.records[at - batch.base_offset : first + ENQUEUE_MAX - batch.base_offset]
+        if batch.is_hidden:
+            hidden += range(at, first + len(records))
+        else:
+            due_ms = batch.wall_ms + delay_ms if (delay_ms := delay_at(at)) else 0
+            placed: Iterable[tuple[int, types_pb2.Record]] = enumerate(records[at - first :], at)
+            if isinstance(sparse := batch.records, SparseRecords):
+                base = batch.base_offset
+                hidden += [offset for offset in range(at, first + len(records)) if sparse.is_gap(offset - base)]
+                placed = [(offset, record) for offset, record in placed if not sparse.is_gap(offset - base)]
+            options += [
+                delivery_options(Offset(offset), record, priority_max, due_ms)
+                for offset, record in placed
+                if due_ms or record.priority or record.deliver_at_ms or record.expires_at_ms
+            ]
+        if len(records) == ENQUEUE_MAX:
+            break
+    keys = [key_hash(record) for record in records] if settings.ordered_by_key else ()
+    lanes = [lane_hash(record, settings.fair_by) for record in records] if settings.fair_by else ()
+    sizes = [len(record.value) for record in records] if settings.max_value_bytes else ()
+    following = Offset(first + len(records))
+    return Enqueue(
+        queue, first, following, keys if any(keys) else (), lanes if any(lanes) else (), options, hidden, sizes
+    )
+
+
+def delivery_options(
+    offset: Offset, record: types_pb2.Record, priority_max: int = PRIORITY_MAX, due_ms: int = 0
+) -> DeliveryOptions:
+    """Return a record's priority, delivery time and expiry time. The delivery time is `due_ms` unless the record
+    specifies one.
+
+    The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
+    beyond the limits would halt every replica.
+    """
+    priority = min(record.priority, priority_max)
+    return DeliveryOptions(offset, priority, _time(record.deliver_at_ms or due_ms), _time(record.expires_at_ms))
+
+
+def _time(wall_ms: int) -> WallMs:
+    return WallMs(max(0, min(wall_ms, TIMESTAMP_MAX_MS)))
+
+
+def key_hash(record: types_pb2.Record) -> int:
+    """Return a non-zero hash of the record's key, or 0 if it has no key."""
+    return _hash(record.key) if record.HasField("key") else 0
+
+
+def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
+    """Return the hash of the record's key or header that `fair_by` names, or 0 if it has none. Fair delivery takes
+    turns among these values (lanes).
+    """
+    if fair_by == "key":
+        return key_hash(record)
+    name = fair_by.removeprefix("header:")
+    return next((_hash(header.value) for header in record.headers if header.name == name), 0)
+
+
+def _hash(value: bytes) -> int:
+    return int.from_bytes(blake2b(value, digest_size=8).digest(), "big") or 1

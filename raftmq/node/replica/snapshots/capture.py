@@ -1,0 +1,96 @@
+"""Captures a snapshot at a replica's applied index, to send to a replica that is behind the start of the log.
+
+    head      the snapshot's index and term, and where this log begins
+    segment   the compacted segment, if the partition has one
+    entries   every entry on disk up to the cut; rows never change, so they can be read slowly
+    state     the state machine's rows at the moment of the cut
+    end
+
+Only the state has to be captured atomically. It is in memory, so capturing a snapshot (a *cut*) only copies it between
+two rounds. Committed entries are the same on every replica, so an interrupted stream may resume from another cut or
+another replica. The entries already fetched stay valid, and only the state is sent again.
+
+In a compacted partition, a replica's log begins where its segment ends. So the segment does not change while a snapshot
+is sent (``CompactionState.held``), and an interrupted stream resumes only from a compatible source (``install``).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Generation, LogIndex
+from raftmq.core.raft.types import SnapshotMeta
+from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead, SnapshotState, StateKind
+from raftmq.node.replica.replica import Replica
+
+PART_BYTES = 256 * 1024
+"""Approximate size of one part."""
+
+StateRow = tuple[StateKind, bytes, bytes]
+_LENGTHS = struct.Struct(">BII")
+
+
+@frozen
+class OutgoingSnapshot:
+    """A snapshot of one replica that is being sent to another node. ``generation`` identifies the stored copy of the
+    replica's data from which its log entries are read."""
+
+    generation: Generation
+    head: SnapshotHead
+    rows: Sequence[StateRow]
+
+    @property
+    def has_segment(self) -> bool:
+        """Whether the compacted segment is sent. If not, there is none, or the receiver already has one."""
+        return bool(self.head.base) and self.head.first_index == self.head.raft_start
+
+    def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
+        """Yield the snapshot's parts that follow the log entries: the state machine's keys and values, and then their
+        checksum."""
+        part: list[StateRow] = []
+        size = 0
+        for row in self.rows:
+            if part and size + len(row[2]) > part_bytes:
+                yield SnapshotState(tuple(part))
+                part, size = [], 0
+            part.append(row)
+            size += len(row[2])
+        yield SnapshotState(tuple(part))
+        yield SnapshotEnd(digest(self.rows))
+
+
+def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot | None:
+    """Capture a snapshot at the applied index, for a receiver that has all entries before `from_index` (0 for none).
+
+    Returns None if that is not possible right now, because the replica is halted or has not yet persisted what it
+    applied. Raises StorageError if its log cannot be read.
+    """
+    index, row = replica.machine.applied_index, replica.row
+    if replica.is_out_of_service or not row.raft_start <= index <= replica.node.persisted_index:
+        return None
+    segment = replica.compaction_state.segment
+    if not replica.compaction_state.is_settled:
+        return None
+    term, membership = replica.node.term_at(index), replica.node.membership_at(index)
+    if term is None or membership is None or not membership.voters:
+        return None
+    head = SnapshotHead(
+        SnapshotMeta(index, term, membership),
+        replica.header(index).chain,
+        row.raft_start,
+        row.anchor,
+        from_index if row.raft_start <= from_index <= index + 1 else row.raft_start,
+        b"" if segment is None else segment.encode(),
+    )
+    return OutgoingSnapshot(replica.generation, head, replica.machine.all_rows())
+
+
+def digest(rows: Iterable[StateRow]) -> bytes:
+    """Return a 16-byte hash of a state machine's keys and values."""
+    total = blake2b(digest_size=16)
+    for kind, key, value in rows:
+        total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)
+    return total.digest()

@@ -1,0 +1,148 @@
+"""Counts the offsets of a log that consumers never receive: transaction markers, the records of aborted
+transactions, and the gaps of a mirrored topic.
+
+Depth limits must not count these offsets. A consumer cannot commit past a record that it never receives, so they could
+keep a partition full forever. The index is built from the headers of applied entries, like ``log.Extents``, and is
+never stored. Records of an open transaction count as visible, because they may still be committed.
+
+Hidden offsets are kept as *runs*, with running totals, so that a query is one binary search. To bound memory, old runs
+are merged across the visible records between them. Counts from an offset inside a merged run are too high by at most
+those records, and runs are merged only if 64 times as many visible records follow. So a count of visible records is
+never too low, at most a 64th too high, and exact where there is nothing to read. A sparse mirrored batch is one such
+run from the start, so a count from inside it is too high by at most its records.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import NamedTuple
+
+from raftmq.core.records.batch import (
+    FLAG_COMMIT,
+    FLAG_CONTROL,
+    FLAG_TRANSACTIONAL,
+    MIRRORED_VERSION,
+    TRANSACTION_VERSION,
+)
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.v1 import types_pb2
+
+MERGE_EVERY = 1_024
+"""Number of new runs after which runs are merged."""
+PRECISION = 64
+_END = attrgetter("end")
+
+
+class _Run(NamedTuple):
+    """The offsets in [`first`, `end`), of which `records` are hidden and take `size` bytes in the log."""
+
+    first: int
+    end: int
+    records: int
+    size: int
+    records_before: int = 0
+    """The sum of `records` over all earlier runs."""
+    size_before: int = 0
+
+    @property
+    def visible(self) -> int:
+        return self.end - self.first - self.records
+
+    def joined(self, later: _Run) -> _Run:
+        return self._replace(end=later.end, records=self.records + later.records, size=self.size + later.size)
+
+
+class HiddenOffsets:
+    """An index of the offsets in one replica's log that consumers never receive: transaction markers and aborted
+    records."""
+
+    __slots__ = ("_merge_at", "_open", "_runs")
+
+    def __init__(self) -> None:
+        self._runs: list[_Run] = []
+        self._open: dict[int, list[_Run]] = {}
+        """The batches of open transactions, by producer id."""
+        self._merge_at = MERGE_EVERY
+
+    def __len__(self) -> int:
+        """Return the number of ranges of hidden offsets in memory."""
+        return len(self._runs)
+
+    def add(self, entry: LogEntry) -> None:
+        """Record an applied entry. Its payload is not needed."""
+        if entry.version not in (TRANSACTION_VERSION, MIRRORED_VERSION) or not entry.count:
+            return
+        header = types_pb2.BatchHeader.FromString(entry.inline)
+        run = _Run(entry.base_offset, entry.next_offset, entry.count, entry.stored_bytes)
+        if entry.version == MIRRORED_VERSION:
+            if header.flags & FLAG_CONTROL:
+                self._insert([run])
+            elif header.count < entry.count:
+                self._insert([run._replace(records=entry.count - header.count, size=0)])
+        elif header.flags & FLAG_CONTROL:
+            batches = self._open.pop(header.producer_id, [])
+            self._insert([run] if header.flags & FLAG_COMMIT else [*batches, run])
+        elif header.flags & FLAG_TRANSACTIONAL:
+            batches = self._open.setdefault(header.producer_id, [])
+            batches.append(batches.pop().joined(run) if batches and batches[-1].end == run.first else run)
+
+    def drop_below(self, offset: int) -> None:
+        """Forget the ranges of hidden offsets that end at or before `offset`, where the log now begins."""
+        del self._runs[: bisect_right(self._runs, offset, key=_END)]
+
+    def visible(self, first: int, end: int) -> int:
+        """Return the number of visible records in [`first`, `end`)."""
+        return end - first - self.between(first, end)[0]
+
+    def between(self, first: int, end: int) -> tuple[int, int]:
+        """Return the number of hidden offsets in [`first`, `end`), and their size in bytes."""
+        if not self._runs or first >= end:
+            return 0, 0
+        (records_before, size_before), (records, size) = self._before(first), self._before(end)
+        return records - records_before, size - size_before
+
+    def skip(self, offset: int) -> int:
+        """Return `offset`, or the end of the range that contains it if all offsets in that range are hidden."""
+        at = bisect_right(self._runs, offset, key=_END)
+        if at < len(self._runs) and (run := self._runs[at]).first <= offset and not run.visible:
+            return run.end
+        return offset
+
+    def _before(self, offset: int) -> tuple[int, int]:
+        """Return the cumulative count and size of the hidden offsets before `offset`. In a range that mixes hidden and
+        visible offsets, the hidden ones are assumed to come first."""
+        run = self._runs[min(bisect_right(self._runs, offset, key=_END), len(self._runs) - 1)]
+        records = max(0, min(offset - run.first, run.records))
+        return run.records_before + records, run.size_before + run.size * records // run.records
+
+    def _insert(self, new: list[_Run]) -> None:
+        """Add ranges of hidden offsets, given in ascending order. The ranges of an aborted transaction may lie between
+        existing ranges, but not inside one."""
+        runs = self._runs
+        at = bisect_right(runs, new[0].first, key=_END)
+        later, runs[at:] = runs[at:], []
+        for run in sorted([*later, *new]):
+            if not runs:
+                runs.append(run)
+            elif run.first == (last := runs[-1]).end and not (last.visible or run.visible):
+                runs[-1] = last.joined(run)
+            else:
+                runs.append(_Run(*run[:4], last.records_before + last.records, last.size_before + last.size))
+        if len(runs) >= self._merge_at:
+            self._merge()
+
+    def _merge(self) -> None:
+        """Save memory by merging neighbouring ranges of hidden offsets, at a small loss of precision. Ranges from the
+        first open transaction on stay separate, because records there may still be aborted.
+        """
+        first, *others = self._runs
+        decided = min((batches[0].first for batches in self._open.values()), default=self._runs[-1].end)
+        kept = [first]
+        for run in others:
+            joined = kept[-1].joined(run)
+            if joined.visible * PRECISION <= self.visible(run.end, decided):
+                kept[-1] = joined
+            else:
+                kept.append(run)
+        self._runs, self._merge_at = kept, len(kept) + MERGE_EVERY

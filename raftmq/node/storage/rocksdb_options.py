@@ -1,0 +1,115 @@
+"""The RocksDB options. The values were chosen by measurement, and each has its reason beside it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from rocksdict import (
+    BlockBasedOptions,
+    BottommostLevelCompaction,
+    Cache,
+    CompactOptions,
+    DBRecoveryMode,
+    Options,
+    WriteOptions,
+)
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.node.storage import file_descriptors
+from raftmq.node.storage.keys import Family
+
+MIB = 1 << 20
+_PRESET = Path(__file__).parent / "rocksdb"
+"""An options file for what the binding cannot set: RocksDB tracks the names and sizes of synced write-ahead logs, and
+verifies them at every open. Without that, the content of one of several logs, including votes, could be lost unnoticed.
+"""
+
+
+@frozen
+class Tuning:
+    """RocksDB's sizes, in bytes. Tests make them small, and nothing else should change them."""
+
+    data_memtable: int = 64 * MIB
+    """Memtable size of ``log`` and ``payload``. Larger ones were not faster and made a restart slower."""
+    data_memtables: int = 4
+    """Number of such memtables. There are several so that a slow flush does not stall writes."""
+    small_memtable: int = 16 * MIB
+    block_cache: int = 32 * MIB
+    """Block cache size per family. This is RocksDB's default."""
+    wal_total: int = 256 * MIB
+    """Maximum total size of the write-ahead logs. Without it, small column families, whose memtables never fill, would
+    pin every log, and a restart after a crash would then replay gigabytes."""
+    blob_from: int = 1024
+    """Payloads above this size go to blob files, so that each byte is written at most twice and not at every
+    compaction."""
+    blob_age_cutoff: float = 0.05
+    """Share of the oldest blob files whose live values a compaction rewrites. It is low because a log is trimmed in the
+    order in which it was written. The oldest files soon hold no live values, so rewriting them would be wasted work."""
+
+    @classmethod
+    def of(cls, capacity: int) -> Tuning:
+        """Return the tuning for a file system of `capacity` bytes. Below 4 GiB, memtables and write-ahead logs are
+        smaller, because they would otherwise take most of it and leave no space for deleting."""
+        full = cls()
+        return cls(
+            data_memtable=min(full.data_memtable, max(MIB, capacity // 64)),
+            small_memtable=min(full.small_memtable, max(MIB, capacity // 256)),
+            wal_total=min(full.wal_total, max(4 * MIB, capacity // 16)),
+        )
+
+
+def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Options:
+    """Return the database-wide options. With `whole`, a write-ahead log that ends in a partial record is rejected."""
+    options, _ = Options.load_latest(str(_PRESET))
+    if whole:
+        options.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
+    options.create_if_missing(create)
+    options.create_missing_column_families(create)
+    options.set_max_total_wal_size(tuning.wal_total)
+    # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
+    options.set_max_open_files(file_descriptors.for_store(file_descriptors.limit()) + 10)
+    # This is RocksDB's info log, not the write-ahead log.
+    options.set_keep_log_file_num(4)
+    options.set_max_log_file_size(8 * MIB)
+    return options
+
+
+def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, Options]:
+    """Return the options of each column family. Every open must name all of them."""
+    return {family.value: _family(family, tuning, caches[family]) for family in Family}
+
+
+def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
+    options, table = Options(raw_mode=True), BlockBasedOptions()
+    table.set_block_cache(cache)
+    options.set_block_based_table_factory(table)
+    if family not in (Family.LOG, Family.PAYLOAD):
+        options.set_write_buffer_size(tuning.small_memtable)
+        return options
+    options.set_write_buffer_size(tuning.data_memtable)
+    options.set_max_write_buffer_number(tuning.data_memtables)
+    if family is Family.PAYLOAD:
+        # Only this family uses blob files, because even a key scan reads their values, and `log` must be cheap to scan.
+        options.set_enable_blob_files(True)
+        options.set_min_blob_size(tuning.blob_from)
+        options.set_enable_blob_gc(True)
+        options.set_blob_gc_age_cutoff(tuning.blob_age_cutoff)
+    return options
+
+
+def forced() -> CompactOptions:
+    """Return compaction options that also rewrite RocksDB's lowest level. Only then are values moved out of old blob
+    files."""
+    options = CompactOptions()
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
+    return options
+
+
+def write_options() -> WriteOptions:
+    """Return the write options. They never set ``sync``, which would hold the GIL for the whole fsync. A stall raises
+    an error instead of waiting with the GIL held."""
+    options = WriteOptions()
+    options.sync = False
+    options.no_slowdown = True
+    return options

@@ -1,0 +1,202 @@
+"""Stores a node's data in one RocksDB database, with a sync checkpoint file that detects lost writes. See the README of
+this package.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
+from raftmq.node.io_interfaces import (
+    PutNode,
+    ReplicaRow,
+    StorageError,
+    StorageExhausted,
+    StorageRefused,
+    StoreIdentity,
+    WriteOp,
+)
+from raftmq.node.storage.data_directory import DataDirectory
+from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
+from raftmq.node.storage.log_reader import StoredLogs
+from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.startup_verification import OpenedDirectory, open_disk, read_replicas, suspect_all
+from raftmq.node.storage.sync_checkpoint import MarkerRecord
+from raftmq.node.storage.write_batch import BatchBuilder, Tails
+
+SETTLE_EVERY_S = 0.05
+"""How far the durable sync checkpoint may lag behind the log under load. When idle, the driver calls ``settle``."""
+_WORTH_FILES_BYTES = 2 * 1024 * 1024
+"""Memtables below this size are not worth flushing. Nearly empty ones already count as one MB."""
+
+
+class RocksStore(StoredLogs):
+    """Implements ``interfaces.Store`` with RocksDB. Only one process may open it at a time, and a failed write or sync
+    makes it unusable.
+
+    Reads may come from any thread, at any moment; after ``close`` they raise StorageError, and an iterator that
+    was not finished by then does so at its next step.
+    """
+
+    def __init__(self, path: str | Path, *, node: NodeId, tuning: Tuning | None = None) -> None:
+        """Open or create the directory. `node` is this process's node id, which the directory remembers.
+
+        Raises StorageRefused, or StorageExhausted if the cause may be temporary. The message says what to do.
+        """
+        self._directory = DataDirectory(Path(path))
+        opened = self._open(node, tuning or Tuning.of(capacity(self._directory.path)))
+        super().__init__(opened.database)
+        self._marker = opened.marker
+        self._settled_at = time.monotonic()
+        self._closed = False
+        self._tails = Tails(opened.database)
+        self._generations: dict[GroupId, Generation] = {
+            row.group: row.generation for row in read_replicas(opened.database)
+        }
+        self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
+        self.suspect_reason = opened.suspect_reason
+        """A readable reason why this open found the disk suspect, or None."""
+        self.identity = StoreIdentity(
+            opened.disk.store_id, opened.disk.boot_count, opened.suspect_reason is not None, opened.disk.lost
+        )
+
+    def _open(self, node: NodeId, tuning: Tuning) -> OpenedDirectory:
+        try:
+            # Opening a database writes files, and each failed attempt would leave some behind.
+            if free_bytes(self._directory.path) < ROOM_BYTES:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return open_disk(self._directory, node, tuning)
+        except BaseException as error:
+            self._directory.release()
+            if isinstance(error, OSError) and is_shortage(error):
+                raise storage_error(f"{self._directory.path} cannot be opened", error) from error
+            if isinstance(error, StorageError | OSError):
+                raise StorageRefused(f"{self._directory.path} cannot be opened: {error}") from error
+            raise
+
+    @property
+    def directory(self) -> Path:
+        """The node's data directory."""
+        return self._directory.path
+
+    def node_value(self, name: str) -> bytes | None:
+        return self._database.get(Family.NODE, node_key(name))
+
+    def replicas(self) -> list[ReplicaRow]:
+        return read_replicas(self._database)
+
+    # -- writes: from one thread at a time -------------------------------------------------------------------------
+
+    def write(self, ops: Sequence[WriteOp]) -> None:
+        builder = BatchBuilder(self._database.batch(), self._tails, self._generations)
+        self._database.write(builder.build(ops))
+        self._tails.update(builder.tails)
+        for group, generation in builder.generations.items():
+            if generation is None:
+                self._generations.pop(group, None)
+            else:
+                self._generations[group] = generation
+        if builder.term > self._term:
+            self._term = builder.term
+        if builder.groups > self._groups:
+            self._groups = builder.groups
+
+    def sync(self) -> None:
+        """Make all writes durable, and record that in the sync checkpoint file, which detects lost writes.
+
+        That file is synced at most once per ``SETTLE_EVERY_S``, because syncing a second file would delay every
+        acknowledgement. It is synced at once if its upper bounds on terms or groups were raised; see the README.
+        """
+        sequence, mark = self._database.sequence, self._marker.mark
+        if sequence == mark.sequence:
+            self.settle()
+            return
+        if not mark.covers(self._term, self._groups):
+            # Sync the bounds first: a vote in this term, or in this group, may be sent as soon as the sync is done.
+            self._note(mark.sequence)
+            self.settle()
+        elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:
+            self.settle()
+        self._database.sync()
+        self._note(sequence)
+
+    def settle(self) -> None:
+        self._database.check()
+        try:
+            self._marker.settle()
+            self._settled_at = time.monotonic()
+        except OSError as error:
+            raise self._database.fail(
+                "the sync checkpoint (the file that records the last synced write) cannot be synced", error
+            ) from error
+
+    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+        suspect_all(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """The size of the memtables. Raises StorageError."""
+        return self._database.unflushed_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """The bytes in RocksDB's memtables and block caches that `give_back` would free. Raises StorageError."""
+        return self._database.unflushed_bytes + self._database.cached_bytes
+
+    def give_back(self) -> None:
+        """Free memory: empty RocksDB's block caches, and flush its memtables unless that would create tiny files.
+        Raises StorageError, or StorageExhausted if the disk has no space."""
+        self._database.empty_caches()
+        if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Flush the memtables to files. This can take seconds, and runs on its own thread beside reads and writes.
+        Raises StorageError, or StorageExhausted if the disk has no space."""
+        if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
+            raise StorageExhausted("there is not enough disk space to flush the memtables")
+        for family in REPLICA_FAMILIES:
+            self._database.flush(family)
+
+    def reclaim(self, spare: int) -> None:
+        """Return the space of deleted rows to the file system.
+
+        This takes seconds, runs on its own thread beside reads and writes, and uses up to `spare` more bytes before it
+        frees any. Raises StorageError, or StorageExhausted if there is not enough space to start; try again later then.
+        """
+        if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
+            raise StorageExhausted(
+                "the space of deleted data cannot be reclaimed until there is enough disk space to flush the memtables"
+            )
+        for family in REPLICA_FAMILIES:
+            self._database.flush(family)
+        for family in REPLICA_FAMILIES:
+            self._database.compact(family, spare)
+
+    def _note(self, sequence: int) -> None:
+        mark = MarkerRecord(self._marker.mark.boot_count, sequence, self._term, self._groups)
+        try:
+            self._marker.note(mark)
+        except OSError as error:
+            raise self._database.fail(
+                "the sync checkpoint (the file that records the last synced write) cannot be written", error
+            ) from error
+
+    def close(self) -> None:
+        """Flush, close, unlock. Idempotent. After a failure nothing is flushed. Raises StorageError."""
+        if self._closed:
+            return
+        self._closed = True
+        with ExitStack() as stack:
+            stack.callback(self._directory.release)
+            stack.callback(self._marker.close)
+            stack.callback(self._database.close)
+            if self._database.usable:
+                self.sync()
+                self.settle()

@@ -1,0 +1,459 @@
+"""A safe wrapper around RocksDB. Only this module and rocksdb_options.py use the RocksDB Python binding.
+
+It hides these pitfalls of the binding from its callers:
+
+- A bound given to ``ReadOptions`` is not copied, so the options and the bytes must live as long as the iterator.
+  Setting the "lower bound" sets the upper one. ``Cursor`` therefore keeps both alive, uses only upper bounds, and
+  checks every key.
+- A scan that meets a corrupt block simply ends, and only ``status()`` reveals it. ``Cursor`` checks that at every end.
+- A step of a scan holds the GIL while it passes deleted rows. ``Cursor`` can limit their number (bounded_scan.py).
+- An inverted ``delete_range`` poisons the database permanently. ``Batch`` asserts the order.
+- ``write`` would wait out a write stall with the GIL held, and is configured not to. "Write stall" then means that
+  nothing was applied, and becomes StorageStalled. So does a write for which the disk has no space, which is not even
+  attempted.
+- After any other failed write or sync, the state on disk is unknown (a page whose fsync failed is marked clean). The
+  failure latches: every later call raises it again, as StorageExhausted if a resource had run out
+  (resource_exhaustion.py), and otherwise as StorageError.
+- ``close`` flushes only one family, and leaves the database locked while any handle lives. ``Database`` owns all
+  handles.
+
+RocksDB snapshots are not used, because an iterator of a snapshot ignores it. An open iterator *is* a snapshot.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from weakref import WeakSet
+
+from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
+
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.storage.keys import Family
+from raftmq.node.storage.resource_exhaustion import check_room, storage_error
+from raftmq.node.storage.rocksdb_options import Tuning, database_options, family_options, forced, write_options
+from raftmq.node.storage.write_throttling import Pace
+
+_OF_THE_BINDING = "rocksdict-config.json"
+
+
+def linked(database: Path) -> TemporaryDirectory[str]:
+    """Return a temporary directory with links to the files of `database`, for reading it without modifying it. The
+    binding writes a file of its own into every directory that it opens, even read-only.
+
+    Raises OSError, also for a file without read permission, because it is then unknown whether that file is damaged.
+    """
+    files = [file.absolute() for file in database.iterdir() if file.name != _OF_THE_BINDING]
+    for file in files:
+        with file.open("rb"):
+            pass
+    directory = TemporaryDirectory(prefix="raftmq-")
+    for file in files:
+        os.symlink(file, Path(directory.name) / file.name)
+    return directory
+
+
+Row = tuple[bytes, bytes]
+Range = tuple[Family, bytes, bytes]
+"""A family and bounds [begin, end) of keys."""
+
+LOOKUPS_AT_ONCE = 64
+STALL_PAUSE_S = 0.005
+"""The retry interval while RocksDB has stopped writes completely. Retrying costs nothing then."""
+
+_AGE_CUTOFF = "blob_garbage_collection_age_cutoff"
+_START_OVER = (
+    ". Move the data directory away, start the node with an empty one, and run 'raftmq cluster repair-node' with its "
+    "number. Keep what was moved away until 'raftmq cluster status' shows all partitions in sync"
+)
+_DAMAGED = (
+    ". A file of the database is damaged, so RocksDB will keep rejecting all writes, even after a restart" + _START_OVER
+)
+"""Damage found by a read costs one replica. Damage found by a RocksDB compaction stops the node, now or at its next
+start."""
+_GARBAGE_SHARE_MIN = 10
+"""Live values are copied out of blob files only if at least a tenth of the data is garbage."""
+
+
+class Batch:
+    """A write batch, whose changes are applied atomically, in order, and only once."""
+
+    def __init__(self, handles: dict[Family, ColumnFamily]) -> None:
+        self._handles = handles
+        self.raw = WriteBatch(raw_mode=True)
+
+    def put(self, family: Family, key: bytes, value: bytes) -> None:
+        self.raw.put(key, value, self._handles[family])
+
+    def delete(self, family: Family, key: bytes) -> None:
+        self.raw.delete(key, self._handles[family])
+
+    def delete_range(self, family: Family, begin: bytes, end: bytes) -> None:
+        """Delete every key in [begin, end), which must not be empty or inverted."""
+        assert begin < end, f"inverted range in {family}: {begin.hex()} .. {end.hex()}"
+        self.raw.delete_range(begin, end, self._handles[family])
+
+
+class TooManySkips(StorageError):
+    """A cursor has met more deleted rows in one step than its limit allows, and cannot continue."""
+
+
+class Cursor:
+    """Iterates over the rows of one key range, forwards or backwards, as of the cursor's creation. `skips_max` limits
+    the deleted rows that one step may pass; 0 means no limit."""
+
+    def __init__(
+        self,
+        gate: threading.Lock,
+        table: Rdict,
+        begin: bytes,
+        end: bytes,
+        *,
+        backwards: bool = False,
+        skips_max: int = 0,
+    ) -> None:
+        assert begin <= end, f"inverted range: {begin.hex()} .. {end.hex()}"
+        self._gate = gate
+        self._begin = begin
+        self._end = end
+        self._backwards = backwards
+        self._options = ReadOptions()
+        self._options.set_iterate_upper_bound(end)
+        self._options.set_max_skippable_internal_keys(skips_max)
+        self._iterator: RdictIter | None = table.iter(self._options)
+        self._target: bytes | None = begin
+        """Where the next step seeks to, or None to advance one row. Seeking is deferred because it reads the value."""
+
+    def next(self) -> Row | None:
+        """Return the next row, or None at the end. Raises StorageError."""
+        with self._gate:
+            if self._iterator is None:
+                raise StorageError("the store was closed during a scan")
+            try:
+                return self._step(self._iterator)
+            except StorageError:
+                raise
+            except Exception as error:
+                if "Too many internal keys skipped" in str(error):
+                    raise TooManySkips(str(error)) from error
+                raise storage_error("a scan failed", error) from error
+
+    def seek(self, key: bytes) -> None:
+        """Go on with the first row at or after `key`."""
+        assert self._begin <= key
+        assert not self._backwards
+        self._target = key
+
+    def __iter__(self) -> Iterator[Row]:
+        while (row := self.next()) is not None:
+            yield row
+
+    def drop(self) -> None:
+        """Release the RocksDB iterator. The caller must hold the database's lock."""
+        self._iterator = None
+
+    def _step(self, iterator: RdictIter) -> Row | None:
+        if self._target is not None:
+            if self._backwards:
+                iterator.seek_to_last()
+            else:
+                iterator.seek(self._target)
+            self._target = None
+        elif not iterator.valid():
+            return None
+        elif self._backwards:
+            iterator.prev()
+        else:
+            iterator.next()
+        if not iterator.valid():
+            iterator.status()
+            return None
+        key: bytes = iterator.key()
+        if self._backwards and key < self._begin:
+            return None
+        if not self._begin <= key < self._end:
+            raise StorageError(
+                f"a scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
+            )
+        return key, iterator.value()
+
+
+class Database:
+    """One open RocksDB. Writes, syncs and close come from one thread at a time, reads from any."""
+
+    def __init__(
+        self, path: Path, tuning: Tuning, *, create: bool, read_only: bool = False, whole: bool = False
+    ) -> None:
+        """Open the database. With `whole`, reject a write-ahead log that ends in a partial record, as it may after a
+        crash.
+
+        Raises StorageError if RocksDB cannot open it, and OSError if the files cannot be linked for `read_only`.
+        """
+        self._cache_bytes = tuning.block_cache
+        self._caches = {family: Cache(self._cache_bytes) for family in Family}
+        self._links = linked(path) if read_only else None
+        try:
+            access = AccessType.read_only(False) if read_only else AccessType.read_write()
+            options = database_options(tuning, create=create, whole=whole)
+            place = str(path) if self._links is None else self._links.name
+            self._rocks = Rdict(place, options, family_options(tuning, self._caches), access)
+            self._tables = {family: self._rocks.get_column_family(family.value) for family in Family}
+            self._handles = {family: self._rocks.get_column_family_handle(family.value) for family in Family}
+        except Exception as error:
+            if self._links is not None:
+                self._links.cleanup()
+            if "Corruption" in str(error):
+                raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
+            raise storage_error(f"RocksDB cannot open {path}", error) from error
+        self._write_options = write_options()
+        self._age_cutoff = tuning.blob_age_cutoff
+        self._gate = threading.Lock()
+        # Weak, so that a scan that was created but never started pins nothing once it is unreferenced.
+        self._cursors: WeakSet[Cursor] = WeakSet()
+        self._failure: StorageError | StorageExhausted | None = None
+        self._closed = False
+        self._path = path
+        self._pace = Pace(self._delayed_rate)
+
+    # -- state -------------------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise the same error again after a failure, and StorageError after close."""
+        if self._failure is not None:
+            raise type(self._failure)(f"the store is unusable after an earlier failure: {self._failure}")
+        if self._closed:
+            raise StorageError("the store is closed")
+
+    @property
+    def usable(self) -> bool:
+        """Whether the database has neither failed nor been closed."""
+        return self._failure is None and not self._closed
+
+    def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        """Record a permanent failure of the database, and return the exception for the caller to raise."""
+        if "Corruption" in str(error):
+            self._failure = StorageError(f"{what}: {error}{_DAMAGED}")
+        else:
+            self._failure = storage_error(what, error)
+        return self._failure
+
+    @property
+    def sequence(self) -> int:
+        """The sequence number of the newest write, synced or not. It never decreases, unless writes are lost."""
+        self.check()
+        return self._rocks.latest_sequence_number()
+
+    # -- writing -----------------------------------------------------------------------------------------------
+
+    def batch(self) -> Batch:
+        """Return a new write batch. Raises StorageStalled while RocksDB is throttling writes."""
+        self.check()
+        if wait_s := self._pace.wait_s():
+            raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
+        return Batch(self._handles)
+
+    def write(self, batch: Batch, *, wait: bool = False) -> None:
+        """Apply a batch without syncing it. The batch is consumed in any case. Raises StorageStalled or StorageError.
+
+        With `wait`, block in a write stall with the GIL held. Use that only at start-up, before anything else runs.
+        """
+        self.check()
+        size = batch.raw.size_in_bytes()
+        if not wait:
+            check_room(self._path, size)
+        try:
+            self._rocks.write(batch.raw, None if wait else self._write_options)
+        except Exception as error:
+            if "Write stall" in str(error):
+                self._pace.refused(size)
+                raise StorageStalled(str(error), self._pace.wait_s() or STALL_PAUSE_S) from error
+            raise self.fail("a write failed", error) from error
+        self._pace.taken(size)
+
+    def sync(self) -> None:
+        """Make every write durable; other threads run meanwhile. Raises StorageError."""
+        self.check()
+        try:
+            self._rocks.flush_wal(True)
+        except Exception as error:
+            raise self.fail("a sync failed", error) from error
+
+    def flush(self, family: Family) -> None:
+        """Move a family's rows from the write-ahead log to table files, durably. Raises StorageError, or
+        StorageExhausted, after which nothing has changed."""
+        self.check()
+        try:
+            self._tables[family].flush()
+        except Exception as error:
+            raise self._unfinished(f"a flush of {family} failed", error) from error
+
+    def compact(self, family: Family, spare: int) -> None:
+        """Rewrite a family's files without the deleted rows. Other threads keep running. Raises the same errors as
+        ``flush``.
+
+        A blob file is removed only when none of its values is live. To that end, up to `spare` bytes of live values may
+        be copied out of the oldest blob files before any of them is removed.
+        """
+        self.check()
+        table = self._tables[family]
+        try:
+            table.compact_range(None, None)
+            stored = table.property_int_value("rocksdb.live-blob-file-size") or 0
+            garbage = table.property_int_value("rocksdb.live-blob-file-garbage-size") or 0
+            if garbage * _GARBAGE_SHARE_MIN > stored:
+                table.set_options({_AGE_CUTOFF: str(min(1.0, spare / stored))})
+                try:
+                    table.compact_range(None, None, forced())
+                finally:
+                    table.set_options({_AGE_CUTOFF: str(self._age_cutoff)})
+        except Exception as error:
+            raise self._unfinished(f"a compaction of {family} failed", error) from error
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """An upper bound on what flushing all families would write."""
+        self.check()
+        return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
+
+    @property
+    def cached_bytes(self) -> int:
+        """The size of the block caches."""
+        return sum(cache.get_usage() for cache in self._caches.values())
+
+    def empty_caches(self) -> None:
+        """Evict all cached blocks that no reader is using."""
+        for cache in self._caches.values():
+            cache.set_capacity(0)
+            cache.set_capacity(self._cache_bytes)
+
+    def _delayed_rate(self) -> int:
+        """Return RocksDB's write rate limit in bytes per second, or 0 if it is not throttling."""
+        return self._tables[Family.NODE].property_int_value("rocksdb.actual-delayed-write-rate") or 0
+
+    def _unfinished(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        """Return the error for a failed flush or compaction, and mark the database as failed unless a resource such as
+        disk space ran out.
+
+        Both write new files and release the old ones last, so running out of a resource changes nothing. The next write
+        shows whether RocksDB still accepts writes.
+        """
+        failure = storage_error(what, error)
+        return failure if isinstance(failure, StorageExhausted) else self.fail(what, error)
+
+    # -- reading -----------------------------------------------------------------------------------------------
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """Return the value at `key`, or None. Raises StorageError."""
+        with self._gate:
+            self.check()
+            try:
+                value: bytes | None = self._tables[family].get(key)
+            except Exception as error:
+                raise storage_error(f"a read of {family} failed", error) from error
+            return value
+
+    def get_all(self, family: Family, keys: list[bytes]) -> list[bytes | None]:
+        """Return the value at each key. Keys are looked up in chunks of ``LOOKUPS_AT_ONCE``, because other reads wait
+        meanwhile. Raises StorageError."""
+        values: list[bytes | None] = []
+        for first in range(0, len(keys), LOOKUPS_AT_ONCE):
+            with self._gate:
+                self.check()
+                try:
+                    values += self._tables[family].get(keys[first : first + LOOKUPS_AT_ONCE])  # type: ignore[arg-type]
+                except Exception as error:
+                    raise storage_error(f"a read of {family} failed", error) from error
+        return values
+
+    def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
+        """Return a cursor over the current rows of a range. The caller must pass it to ``release``."""
+        with self._gate:
+            return self._cursor(family, begin, end, skips_max=skips_max)
+
+    @contextmanager
+    def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
+        """Provide a cursor over the current rows of a range for the duration of a block."""
+        with self._gate:
+            cursor = self._cursor(family, begin, end, backwards=backwards)
+        try:
+            yield cursor
+        finally:
+            self.release(cursor)
+
+    @contextmanager
+    def scans(self, ranges: Sequence[Range]) -> Iterator[list[Cursor]]:
+        """Provide cursors over several ranges, all as of one instant, for the duration of a block.
+
+        Each cursor is a snapshot of its own family only, so they are recreated until no write has come in between.
+        """
+        with self._gate:
+            cursors = self._made_at_once(ranges)
+        try:
+            yield cursors
+        finally:
+            for cursor in cursors:
+                self.release(cursor)
+
+    def release(self, cursor: Cursor) -> None:
+        """Release the resources that a cursor holds. This is idempotent."""
+        with self._gate:
+            cursor.drop()
+            self._cursors.discard(cursor)
+
+    def _made_at_once(self, ranges: Sequence[Range]) -> list[Cursor]:
+        while True:
+            before = self.sequence
+            cursors = [self._cursor(*limits) for limits in ranges]
+            if self.sequence == before:
+                return cursors
+            for cursor in cursors:
+                cursor.drop()
+                self._cursors.discard(cursor)
+
+    def _cursor(
+        self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False, skips_max: int = 0
+    ) -> Cursor:
+        self.check()
+        cursor = Cursor(self._gate, self._tables[family], begin, end, backwards=backwards, skips_max=skips_max)
+        self._cursors.add(cursor)
+        return cursor
+
+    # -- closing -----------------------------------------------------------------------------------------------
+
+    def close(self, *, flush: bool = True) -> None:
+        """Flush every family, release every handle and close the database. After a failure, nothing is flushed.
+
+        This is idempotent. Raises StorageError if a flush fails; the database is closed all the same.
+        """
+        if self._closed:
+            return
+        try:
+            if flush and self.usable:
+                for family in Family:
+                    self.flush(family)
+        finally:
+            self._let_go()
+
+    def _let_go(self) -> None:
+        """Release all handles. The families' tables are dropped, not closed, because closing one flushes it."""
+        with self._gate:
+            self._closed = True
+            for cursor in self._cursors:
+                cursor.drop()
+            self._cursors.clear()
+            self._handles.clear()
+            self._tables.clear()
+            rocks = self._rocks
+            del self._rocks
+            try:
+                rocks.close()
+                if self._links is not None:
+                    self._links.cleanup()
+            except Exception as error:
+                # After a failed write, close reports that known failure again.
+                if self._failure is None:
+                    raise self.fail("close failed", error) from error

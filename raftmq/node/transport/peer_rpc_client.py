@@ -1,0 +1,225 @@
+"""Outbound calls to a peer other than the Raft stream: forwarded requests, Identify, and snapshot fetches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from aiohappyeyeballs import start_connection
+from google.protobuf.message import DecodeError
+
+from raftmq.common import grpc_status
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
+from raftmq.errors import RaftmqError, Unavailable
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.io_interfaces import SnapshotPart
+from raftmq.node.transport.resolver import resolve
+from raftmq.node.transport.snapshot_codec import decode_part
+from raftmq.node.transport.wire.http2_connection import Pings
+from raftmq.node.transport.wire.outbound import (
+    CallRefused,
+    OutboundCall,
+    OutboundConnection,
+    ask,
+    dial,
+    dialled,
+    hang_up,
+)
+
+SEND, FORWARD, IDENTIFY, FETCH_SNAPSHOT = (
+    f"/raftmq.internal.v1.Peer/{name}" for name in ("Send", "Forward", "Identify", "FetchSnapshot")
+)
+
+PINGS = Pings(every_s=1.0, misses=2)
+"""These pings detect a black hole within 3 s, and tolerate a peer whose event loop is blocked for less than 2 s."""
+BULK_PINGS = Pings(every_s=3.0, misses=2)
+"""These pings are slower, so that a busy connection on a slow link is not closed."""
+CONNECT_TIMEOUT_S = 1.5
+REDIAL_S = 0.1
+"""After a failed dial, calls dial again no sooner than this and wait for the dial no longer, so that they fail over at
+once while a node is down."""
+FORWARD_CONNECTIONS_MAX = 8
+"""Connections that take forwarded calls to one peer. A listener accepts 16 connections per node in all."""
+PART_TIMEOUT_S = 15.0
+"""A snapshot source that is silent for this long is abandoned. The fetch resumes at the leader's next request."""
+
+_Message = TypeVar("_Message")
+
+
+class ForwardChannel:
+    """The connections for forwarded calls to one peer, so that these neither wait behind appends nor delay them.
+
+    The first call opens a connection, which stays open. A node allows far more concurrent streams on it than are ever
+    needed, but an HTTP/2 proxy allows about 100, which long polls can use up. Further connections are opened then.
+    """
+
+    def __init__(self, address: str, node: NodeId, security: Security = PLAIN_TEXT) -> None:
+        self._address = address
+        self._node = node
+        self._security = security
+        self._connections: list[OutboundConnection] = []
+        """Oldest first. Retired connections stay here until their last call has ended."""
+        self._dialling: asyncio.Task[None] | None = None
+        self._dialled_at = 0.0
+        self._failure = ""
+        """Why the last dial failed, or the empty string."""
+        self._is_closed = False
+
+    async def forward(self, request: peer_pb2.ForwardRequest, timeout_s: float) -> peer_pb2.ForwardResponse:
+        """Send `request` and wait for the response, for at most `timeout_s` in total.
+
+        Raises Unavailable (NOT_APPLIED) if the request was never sent, or the peer refused it unprocessed twice.
+        Otherwise raises the peer's error, or an error whose outcome is UNKNOWN.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        message = request.SerializeToString()
+        try:
+            try:
+                answer = await self._call(message, deadline)
+            except CallRefused:  # Proxies send GOAWAY routinely, to recycle a connection.
+                answer = await self._call(message, deadline)
+        except ConnectionError as error:
+            raise Unavailable(f"no connection to {self._address}: {error}") from None
+        except TimeoutError:
+            late = f"node {self._node} has not answered within {timeout_s:.3f} s"
+            raise grpc_status.decode("DEADLINE_EXCEEDED", late, ()) from None
+        return _parsed(peer_pb2.ForwardResponse.FromString, answer)
+
+    def peer_is_up(self) -> None:
+        """Forget the last dial failure, because the peer is up."""
+        self._failure = ""
+
+    def abort(self, reason: str) -> None:
+        """Close all connections. The calls in flight fail with an UNKNOWN outcome, and the next call dials again."""
+        for connection in self._connections:
+            connection.close(reason)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._dialling is not None:
+            self._dialling.cancel()
+            await asyncio.wait((self._dialling,))
+        await asyncio.gather(*map(hang_up, self._connections))
+
+    async def _call(self, message: bytes, deadline: float) -> bytes:
+        while (connection := self._free_connection()) is None:
+            await self._connect(deadline)
+        async with asyncio.timeout_at(deadline):
+            return await ask(connection, FORWARD, message)
+
+    def _free_connection(self) -> OutboundConnection | None:
+        """Return the oldest connection with a free HTTP/2 stream. Once fewer than half of its streams are in use,
+        retire the newer connections."""
+        for position, connection in enumerate(self._connections, 1):
+            if connection.has_free_stream:
+                if len(connection.calls) < connection.calls_max // 2:
+                    for spare in self._connections[position:]:
+                        spare.retire()
+                return connection
+        return None
+
+    async def _connect(self, deadline: float) -> None:
+        """Wait until one more connection to the peer is open. Concurrent callers share one connection attempt. Raises
+        ConnectionError.
+        """
+        self._connections[:] = [connection for connection in self._connections if not connection.reason]
+        if sum(connection.takes_calls for connection in self._connections) >= FORWARD_CONNECTIONS_MAX:
+            limit = self._connections[-1].calls_max
+            raise ConnectionError(f"all {FORWARD_CONNECTIONS_MAX} connections are at their limit of {limit} streams")
+        now = asyncio.get_running_loop().time()
+        if self._is_closed or now >= deadline:
+            raise ConnectionError(self._failure or "the node did not accept a connection in time")
+        is_due = not self._failure or now >= self._dialled_at + REDIAL_S
+        if self._dialling is None or (is_due and self._dialling.done()):
+            self._dialled_at = now
+            self._dialling = asyncio.create_task(self._dial(), name=f"calls to node {self._node}")
+        until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
+        done, _ = await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
+        if self._failure or not done:
+            raise ConnectionError(self._failure or "the node did not accept a connection in time")
+
+    async def _dial(self) -> None:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                self._connections.append(await dial(self._address, self._node, self._security, PINGS))
+            self._failure = ""
+        except OSError as error:
+            self._failure = why_not(error, CONNECT_TIMEOUT_S)
+
+
+def why_not(error: OSError | RaftmqError, timeout_s: float) -> str:
+    """Describe a failed dial or call."""
+    if isinstance(error, TimeoutError):
+        return f"no answer within {timeout_s:g} s"
+    return str(error) or "the other side has closed the connection"
+
+
+def _parsed(parse: Callable[[bytes], _Message], answer: bytes) -> _Message:
+    with suppress(DecodeError):
+        return parse(answer)
+    raise grpc_status.decode("INTERNAL", "the response cannot be parsed", ())
+
+
+async def identify(
+    address: str, request: peer_pb2.IdentifyRequest, timeout_s: float, security: Security = PLAIN_TEXT
+) -> peer_pb2.IdentifyResponse:
+    """Request the identity of the node at `address`. Raises Unavailable if it does not respond or rejects the call."""
+    try:
+        async with asyncio.timeout(timeout_s), dialled(address, None, security, BULK_PINGS) as connection:
+            answer = await ask(connection, IDENTIFY, request.SerializeToString())
+        return _parsed(peer_pb2.IdentifyResponse.FromString, answer)
+    except (OSError, RaftmqError) as error:
+        raise Unavailable(f"{address} did not identify itself: {why_not(error, timeout_s)}") from None
+
+
+async def fetch_snapshot(
+    address: str, node: NodeId, request: peer_pb2.FetchSnapshotRequest, security: Security = PLAIN_TEXT
+) -> AsyncGenerator[SnapshotPart, None]:
+    """Yield the parts of a snapshot over a dedicated connection, no faster than they are consumed.
+
+    Raises Unavailable if the stream breaks or nothing arrives for PART_TIMEOUT_S, and MalformedFrame for an invalid
+    part.
+    """
+    connection = None
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            connection = await dial(address, node, security, BULK_PINGS)
+        call = OutboundCall(connection, FETCH_SNAPSHOT)
+        call.send(request.SerializeToString())
+        call.end()
+        while (part := await _next_part(call)) is not None:
+            yield decode_part(_parsed(peer_pb2.SnapshotPart.FromString, part))
+    except (OSError, RaftmqError) as error:
+        reason = why_not(error, CONNECT_TIMEOUT_S if connection is None else PART_TIMEOUT_S)
+        raise Unavailable(f"{address} did not send the snapshot: {reason}") from None
+    finally:
+        if connection is not None:
+            await hang_up(connection)
+
+
+async def _next_part(call: OutboundCall) -> bytes | None:
+    """Wait for the next message for as long as bytes keep arriving, however slow the link is. Raises TimeoutError."""
+    while True:
+        received = call.received_bytes
+        try:
+            async with asyncio.timeout(PART_TIMEOUT_S):
+                return await call.answer()
+        except TimeoutError:
+            if call.received_bytes == received:
+                raise
+
+
+async def accepts_connections(host: str, port: int) -> bool:
+    """Return whether a TCP connection to the address succeeds within a second. It does even if the process hangs,
+    because the kernel accepts it.
+    """
+    try:
+        async with asyncio.timeout(1):
+            connected = await start_connection(await resolve(host, port))
+    except OSError:  # includes TimeoutError
+        return False
+    connected.close()
+    return True

@@ -1,0 +1,235 @@
+"""One gRPC call, for either side: an HTTP/2 stream that carries messages, each with a five-byte length prefix.
+
+A call is *open* from its creation until its connection forgets it. Subclasses get callbacks only while it is open, plus
+one ``on_failure`` if they did not end it themselves.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+
+from raftmq.config.models import MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES
+from raftmq.errors import InvalidArgument, MessageTooLarge, RaftmqError
+from raftmq.node.transport.wire.headers import Headers
+from raftmq.node.transport.wire.http2_connection import (
+    CALL_WINDOW,
+    CANCEL,
+    DATA,
+    END_STREAM,
+    HEAD,
+    NO_ERROR,
+    Connection,
+    PartialBuffer,
+    Violation,
+    window_update,
+)
+
+MAX_MESSAGE_BYTES = MESSAGE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES
+"""Maximum size of a message from a peer. It is independent of this node's limit for clients, because another node
+forwards any request that it has accepted. Frames aim at 256 KiB; a single large batch may take more."""
+CREDIT_BYTES = 64 * 1024
+"""Flow-control credit is returned in steps of this size. They are small because each shows the sender that the link is
+alive, even if it is slow and a ping is stuck behind the data."""
+
+_PREFIX = struct.Struct(">BI")
+"""The prefix of a message: its compression flag and its length."""
+_PREFIX_BYTES = _PREFIX.size
+_LONE_MESSAGE = struct.Struct(">IBIBI")
+"""A frame header followed by the prefix of the frame's only message."""
+
+
+class Call:
+    """The base class of inbound and outbound calls, which frames messages and handles flow control."""
+
+    def __init__(self, connection: Connection, number: int) -> None:
+        self.connection = connection
+        self.number = number
+        self.window = connection.call_window
+        """Bytes that may be sent."""
+        self.is_open = True
+        self.is_refused = False
+        """A GOAWAY has guaranteed that the other side did not process the call (RFC 9113, 8.7)."""
+        self.received_bytes = 0
+        """All data that has arrived, including that of an incomplete message."""
+        self._unsent: deque[memoryview] = deque()
+        self._last: bytes | None = None
+        """The trailers that end this side, or empty to end it without any. They are sent after all queued data."""
+        self._has_sent_all = False
+        self._has_read_all = False
+        self._unfinished = PartialBuffer()
+        self._owed = 0
+        self._is_held = False
+        connection.calls[number] = self
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
+
+    def on_headers(self, headers: Headers) -> None:
+        """Called with the peer's headers when more is to follow."""
+
+    def on_message(self, message: bytes) -> None: ...
+
+    def on_end(self, trailers: Headers) -> None:
+        """Called when the peer has closed its side of the stream."""
+
+    def on_error(self, error: RaftmqError) -> None:
+        """Called when the peer's data cannot be read any further. The subclass must end the call."""
+        raise NotImplementedError
+
+    def on_failure(self, reason: str) -> None:
+        """Called when the call has ended without a status."""
+
+    def on_room(self) -> None:
+        """Called when all queued data has been sent."""
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        """Whether no data is queued. A sender that waits for this buffers at most one message."""
+        return self.is_open and not self._unsent
+
+    def send_headers(self, block: bytes) -> None:
+        self.connection.write_headers(self.number, block)
+
+    def send(self, message: bytes) -> None:
+        """Send or queue a message. This never blocks and runs no callbacks."""
+        connection, size = self.connection, len(message) + _PREFIX_BYTES
+        if not self.is_open:
+            return
+        if self._unsent or size > self._room():
+            self._unsent.append(memoryview(_PREFIX.pack(0, len(message)) + message))
+            while self._unsent and self._send_frame():
+                pass
+            if self._unsent:
+                connection.waiting[self.number] = self
+            return
+        self.window -= size
+        connection.window -= size
+        connection.write(_LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
+
+    def end(self, trailers: bytes = b"") -> None:
+        """Close this side after the queued data. With `trailers`, which the server sends, the whole call ends."""
+        if not self.is_open or self._last is not None:
+            return
+        self._last = trailers
+        if not self._unsent:
+            self._send_last(self._last)
+
+    def send_more(self) -> bool:
+        """Send one frame of queued data, and return whether flow control allowed it."""
+        if not self.is_open or not self._unsent or not self._send_frame():
+            return False
+        del self.connection.waiting[self.number]
+        if self._unsent:
+            self.connection.waiting[self.number] = self
+        elif self._last is not None:
+            self._send_last(self._last)
+        else:
+            self.on_room()
+        return True
+
+    def _room(self) -> int:
+        connection = self.connection
+        return 0 if connection.is_paused else min(self.window, connection.window, connection.frame_bytes)
+
+    def _send_frame(self) -> bool:
+        if (room := self._room()) <= 0:
+            return False
+        first = self._unsent.popleft()
+        if len(first) > room:
+            self._unsent.appendleft(first[room:])
+            first = first[:room]
+        self.window -= len(first)
+        self.connection.window -= len(first)
+        self.connection.write(HEAD.pack(len(first) << 8 | DATA, 0, self.number) + first)
+        return True
+
+    def _send_last(self, trailers: bytes) -> None:
+        self._has_sent_all = True
+        if trailers:
+            self.connection.write_headers(self.number, trailers, END_STREAM)
+            self.cancel(NO_ERROR)
+        else:
+            self.connection.write(HEAD.pack(DATA, END_STREAM, self.number))
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def hold(self, *, is_held: bool) -> None:
+        """Pause or resume HTTP/2 flow control updates. While they are paused, no more than the call's window can
+        arrive."""
+        self._is_held = is_held
+        self._give_credit()
+
+    def receive_headers(self, headers: Headers, *, is_last: bool) -> None:
+        if self._has_read_all:
+            raise Violation("received headers after the end of a call")
+        if is_last:
+            self._has_read_all = True
+            self.on_end(headers)
+        else:
+            self.on_headers(headers)
+
+    def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
+        """Process the payload of an HTTP/2 DATA frame, or a part of it. `size` is its length for flow control,
+        including padding.
+        """
+        self.received_bytes += size
+        self._owed += size
+        if self._has_read_all or self._owed > CALL_WINDOW:
+            raise Violation("received data after the end of a call or beyond its flow control window")
+        if not self._unfinished.held:
+            self._read(data)
+        elif (whole := self._unfinished.add(data)) is not None:
+            self._read(memoryview(whole))
+        if is_last and self.is_open:
+            self.receive_headers({}, is_last=True)
+        elif self._owed >= CREDIT_BYTES:
+            self._give_credit()
+
+    def _read(self, data: memoryview) -> None:
+        while data and self.is_open:
+            if len(data) < _PREFIX_BYTES:
+                self._unfinished.keep(data, _PREFIX_BYTES)
+                return
+            is_compressed, size = _PREFIX.unpack_from(data)
+            if is_compressed or size > MAX_MESSAGE_BYTES:
+                too_large = MessageTooLarge(f"a message has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}")
+                self.on_error(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
+                return
+            end = _PREFIX_BYTES + size
+            if end > len(data):
+                self._unfinished.keep(data, end)
+                return
+            self.on_message(data[_PREFIX_BYTES:end].tobytes())
+            data = data[end:]
+
+    def _give_credit(self) -> None:
+        if self._owed >= CREDIT_BYTES and self.is_open and not self._is_held:
+            self.connection.write(window_update(self.number, self._owed))
+            self._owed = 0
+
+    # -- closing -------------------------------------------------------------------------------------------------------
+
+    def cancel(self, code: int = CANCEL) -> None:
+        """End the call, and reset the stream unless both sides have closed it. This is idempotent."""
+        if self.is_open:
+            if not (self._has_sent_all and self._has_read_all):
+                self.connection.reset(self.number, code)
+            self._forget()
+
+    def fail(self, reason: str, *, is_refused: bool = False) -> None:
+        if self.is_open:
+            self.is_refused = is_refused
+            self._forget()
+            self.on_failure(reason)
+
+    def _forget(self) -> None:
+        connection = self.connection
+        self.is_open = False
+        self._unsent.clear()
+        self._unfinished = PartialBuffer()
+        del connection.calls[self.number]
+        connection.waiting.pop(self.number, None)
+        if connection.is_retired:
+            connection.retire()

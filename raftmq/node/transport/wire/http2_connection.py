@@ -1,0 +1,409 @@
+"""An HTTP/2 connection (RFC 9113), for either side, with only the features that gRPC needs.
+
+DATA frames take a fast path: their nine-byte header is read and written here, and their messages reach the call within
+the same event loop callback. A large frame is passed on in pieces as it arrives, so that the call can report progress
+on a slow link. The ``hyperframe`` library parses all other frames.
+
+Whatever a peer sends costs at most its connection and bounded memory: one frame, one header block, and one message per
+call. Only the side that dialled starts calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, cast
+
+from hpack import HPACKError
+from hyperframe import frame as frames
+from hyperframe.exceptions import HyperframeError
+
+from raftmq.common.aligned_timers import until_turn_s
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.node.transport.wire.headers import HEADERS_BYTES_MAX, Headers, Unpacker
+
+if TYPE_CHECKING:
+    from raftmq.node.transport.wire.grpc_call import Call
+
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+HEAD = struct.Struct(">IBI")
+"""A frame header: the length and type packed into one number, the flags, and the stream id."""
+HEAD_BYTES = HEAD.size
+DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8
+END_STREAM, END_HEADERS, PADDED = 1, 4, 8
+NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL = 0, 1, 7, 8
+NUMBER_MAX = 2**31 - 1
+"""The maximum stream id, and the maximum window size."""
+FIRST_WINDOW, FIRST_FRAME_BYTES, LARGEST_FRAME_BYTES = 65_535, 16_384, 2**24 - 1
+"""The protocol's initial window and frame sizes, and the largest frame size that settings may allow."""
+FIRST_HEADER_TABLE_BYTES = 4_096
+
+FRAME_BYTES_MAX = 1024 * 1024
+CALL_WINDOW = 4 * 1024 * 1024
+"""Maximum data in flight for one call, which allows 80 MB/s at a round-trip time of 50 ms. The connection's window is
+kept wide open, so that a blocked call never holds up another."""
+CALLS_MAX = 65_536
+"""Maximum number of concurrent calls on a connection. The memory of forwarded calls is bounded by the node that
+accepted them from its clients."""
+UNREAD_ANSWERS_MAX = 100_000
+"""Maximum number of frames accepted while the peer reads nothing. Each may cause a response that waits in memory."""
+
+_PING = frames.PingFrame(0, b"raftmq\0\0").serialize()
+_SETTINGS_ACK = frames.SettingsFrame(0, flags=["ACK"]).serialize()
+_EMPTY_HEADER_TABLE = b"\x20"
+"""HPACK's dynamic table size update to 0 bytes (RFC 7541, 6.3)."""
+_Settings = frames.SettingsFrame
+
+
+class Violation(Exception):
+    """The peer has violated the HTTP/2 protocol. The message says how."""
+
+
+@frozen
+class Pings:
+    """Keepalive settings. A ping is sent every `every_s`, and the connection is closed if nothing at all arrives for
+    `misses` intervals after one.
+
+    Intervals are counted, not seconds. If this side's event loop is blocked, that counts as one interval, after which
+    it reads before it checks again.
+    """
+
+    every_s: float
+    misses: int
+
+
+class PartialBuffer:
+    """Buffers the start of a frame or message until enough of it has arrived."""
+
+    __slots__ = ("_wanted", "held")
+
+    def __init__(self) -> None:
+        self.held = bytearray()
+        self._wanted = 0
+
+    def keep(self, beginning: memoryview, wanted: int) -> None:
+        self.held += beginning
+        self._wanted = wanted
+
+    def add(self, more: bytes | memoryview) -> bytearray | None:
+        """Append `more`, and return the whole buffer once it has the required length."""
+        self.held += more
+        if len(self.held) < self._wanted:
+            return None
+        whole, self.held = self.held, bytearray()
+        return whole
+
+
+def window_update(call: int, credit: int) -> bytes:
+    return HEAD.pack(4 << 8 | WINDOW_UPDATE, 0, call) + credit.to_bytes(4)
+
+
+class Connection(asyncio.Protocol):
+    """The base class of HTTP/2 connections. Subclasses define how calls start. ``ended`` resolves to the reason once
+    the socket is closed."""
+
+    def __init__(self, pings: Pings, *, dials: bool) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.ended: asyncio.Future[str] = self.loop.create_future()
+        self.reason = ""
+        """Why the connection has ended, or empty while it is open."""
+        self.names: tuple[str, ...] | None = None
+        """The DNS names in the peer's certificate, or None for plain text."""
+        self.calls: dict[int, Call] = {}
+        self.waiting: dict[int, Call] = {}
+        """Calls with data that flow control has blocked, in round-robin order."""
+        self.newest_call = 0
+        self.is_paused = False
+        """Whether the socket's write buffer is full."""
+        self.is_retired = False
+        """Whether the connection accepts no new calls, and closes after the last one."""
+        self.has_timed_out = False
+        """Whether the connection was closed because a ping timed out."""
+        # What the other side allows:
+        self.window = self.call_window = FIRST_WINDOW
+        self.frame_bytes = FIRST_FRAME_BYTES
+        self.calls_max = NUMBER_MAX
+        self._pings = pings
+        self._dials = dials
+        self._preface = b"" if dials else PREFACE
+        """The part of the client preface that has not arrived yet."""
+        self._has_settings = False
+        self._unfinished = PartialBuffer()
+        self._unpacker = Unpacker()
+        self._headers: frames.HeadersFrame | None = None
+        """A block that is continued in the next frame."""
+        self._data_left = 0
+        """Bytes of the current DATA frame that have not arrived yet."""
+        self._data_frame = (0, 0)
+        """The call and the flags of that frame."""
+        self._table_size_update: bytes | None = None
+        """The prefix of the next header block. None until the other side shrinks its header table."""
+        self._send_keepalive: Callable[[], None] | None = None
+        self._owed = 0
+        self._unread = 0
+        self._misses = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._transport: asyncio.Transport | None = None
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
+
+    def on_ready(self) -> None:
+        """Called when the peer's first SETTINGS frame has arrived."""
+
+    def on_call(self, number: int, headers: Headers) -> None:
+        """Called when the peer starts a call."""
+        raise Violation("received headers for a stream that was never opened")
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        if self.reason:
+            self._transport.abort()
+            return
+        certificate: dict[str, Any] | None = transport.get_extra_info("peercert")
+        if transport.get_extra_info("ssl_object") is not None:
+            listed = (certificate or {}).get("subjectAltName", ())
+            self.names = tuple(name.lower() for kind, name in listed if kind == "DNS")
+        settings = {
+            _Settings.INITIAL_WINDOW_SIZE: CALL_WINDOW,
+            _Settings.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
+            _Settings.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
+            **({_Settings.ENABLE_PUSH: 0} if self._dials else {_Settings.MAX_CONCURRENT_STREAMS: CALLS_MAX}),
+        }
+        greeting = _Settings(0, settings).serialize() + window_update(0, NUMBER_MAX - FIRST_WINDOW)
+        self.write(PREFACE + greeting if self._dials else greeting)
+        self._await_turn()
+
+    def close(self, reason: str) -> None:
+        """Close the connection and fail its calls now. Data already written is sent if the socket takes it at once.
+        This is idempotent."""
+        if self.reason:
+            return
+        self.reason = reason
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._transport is not None:
+            self.loop.call_soon(self._transport.abort)  # uvloop writes at the end of its pass
+        for call in list(self.calls.values()):
+            call.fail(reason)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self.close(f"the connection broke: {error}" if error else "the other side has closed the connection")
+        if not self.ended.done():
+            self.ended.set_result(self.reason)
+
+    def retire(self) -> None:
+        self.is_retired = True
+        if not self.calls:
+            self.close("the connection was retired")
+
+    def use_keepalive(self, send: Callable[[], None]) -> None:
+        """Replace HTTP/2 PINGs with application-level keepalives, which `send` sends. Only a call of
+        ``keepalive_acked`` then counts as an answer.
+
+        A PING reaches only the next hop (RFC 9113, 6.7), so behind an HTTP/2 proxy it says nothing about the node.
+        """
+        self._send_keepalive = send
+        self._misses = 0  # The answer to a PING that is in flight would no longer count.
+
+    def keepalive_acked(self) -> None:
+        self._misses = 0
+
+    def _await_turn(self) -> None:
+        self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._take_turn)
+
+    def _take_turn(self) -> None:
+        if self._misses >= self._pings.misses:
+            self.has_timed_out = True
+            self.close(f"a ping was not answered within {self._pings.misses * self._pings.every_s:g} s")
+            return
+        if not self._misses:
+            if self._send_keepalive is None:
+                self.write(_PING)
+            else:
+                self._send_keepalive()
+        self._misses += 1
+        self._await_turn()
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        transport = self._transport
+        if transport is not None and not self.reason and not transport.is_closing():
+            transport.write(data)
+
+    def write_headers(self, call: int, block: bytes, flags: int = 0) -> None:
+        if self._table_size_update:
+            block, self._table_size_update = self._table_size_update + block, b""
+        self.write(HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS | flags, call) + block)
+
+    def reset(self, call: int, code: int) -> None:
+        self.write(frames.RstStreamFrame(call, code).serialize())
+
+    def pause_writing(self) -> None:
+        self.is_paused = True
+
+    def resume_writing(self) -> None:
+        self.is_paused = False
+        self._unread = 0
+        self.loop.call_soon(self.flush)  # not from within the transport's own writing
+
+    def flush(self) -> None:
+        """Send queued data as far as flow control allows, one frame per call in turn."""
+        has_moved = True
+        while has_moved and self.waiting and not self.is_paused:
+            has_moved = False
+            for call in list(self.waiting.values()):
+                has_moved |= call.send_more()
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        if self._send_keepalive is None:
+            self._misses = 0
+        try:
+            self._read(data)
+        except (Violation, HyperframeError, HPACKError) as error:
+            self.write(frames.GoAwayFrame(0, 0 if self._dials else self.newest_call, PROTOCOL_ERROR).serialize())
+            self.close(f"the other side violated the HTTP/2 protocol: {error}")
+
+    def _read(self, data: bytes | bytearray) -> None:
+        if self._preface:
+            if not self._preface.startswith(data[: len(self._preface)]):
+                raise Violation("the connection does not begin with the HTTP/2 preface")
+            self._preface, data = self._preface[len(data) :], data[len(self._preface) :]
+        if self._unfinished.held:
+            if (whole := self._unfinished.add(bytes(data))) is None:
+                return
+            data = whole
+        view = memoryview(data)
+        if self._data_left:
+            view = view[self._continue_data(view) :]
+        while view and not self.reason:
+            if len(view) < HEAD_BYTES:
+                self._unfinished.keep(view, HEAD_BYTES)
+                return
+            length_and_kind, flags, call = HEAD.unpack_from(view)
+            length, kind = divmod(length_and_kind, 256)
+            if length > FRAME_BYTES_MAX or not (self._has_settings or kind == _Settings.type):
+                raise Violation(f"an HTTP/2 frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
+            end = HEAD_BYTES + length
+            if end > len(view):
+                if kind == DATA and self._headers is None and not flags & PADDED:
+                    self._data_left, self._data_frame = length, (call & NUMBER_MAX, flags)
+                    self._continue_data(view[HEAD_BYTES:])
+                else:
+                    self._unfinished.keep(view, end)
+                return
+            if kind == DATA and self._headers is None:
+                self._on_data(call & NUMBER_MAX, flags, view[HEAD_BYTES:end])
+            else:
+                frame, _ = frames.Frame.parse_frame_header(view[:HEAD_BYTES])
+                frame.parse_body(view[HEAD_BYTES:end])
+                self._on_frame(frame)
+            view = view[end:]
+
+    def _continue_data(self, data: memoryview) -> int:
+        """Pass on the part of `data` that belongs to the current DATA frame, and return its length."""
+        (number, flags), part = self._data_frame, data[: self._data_left]
+        self._data_left -= len(part)
+        self._on_data(number, 0 if self._data_left else flags, part)
+        return len(part)
+
+    def _on_data(self, number: int, flags: int, body: memoryview) -> None:
+        size = len(body)
+        self._owed += size
+        if self._owed > NUMBER_MAX // 2:
+            self.write(window_update(0, self._owed))
+            self._owed = 0
+        if flags & PADDED:
+            if not size or body[0] >= size:
+                raise Violation("a frame's padding is longer than the frame")
+            body = body[1 : size - body[0]]
+        if (call := self.calls.get(number)) is not None:
+            call.receive(body, size, is_last=bool(flags & END_STREAM))
+        elif not 0 < number <= self.newest_call:  # otherwise it was in flight when the call ended here
+            raise Violation("received data for a stream that was never opened")
+
+    def _on_frame(self, frame: frames.Frame) -> None:
+        if self.is_paused:
+            self._unread += 1
+            if self._unread > UNREAD_ANSWERS_MAX:
+                raise Violation("the peer keeps sending frames without reading the responses")
+        if self._headers is not None or isinstance(frame, frames.HeadersFrame | frames.ContinuationFrame):
+            self._on_headers(frame)
+        elif isinstance(frame, frames.PingFrame):
+            if "ACK" not in frame.flags:
+                self.write(frames.PingFrame(0, frame.opaque_data, flags=["ACK"]).serialize())
+        elif isinstance(frame, frames.WindowUpdateFrame):
+            self._on_credit(frame.stream_id, frame.window_increment)
+        elif isinstance(frame, frames.RstStreamFrame):
+            if (call := self.calls.get(frame.stream_id)) is not None:
+                # By RFC 9113, 8.7, REFUSED_STREAM means "not processed". But haproxy 2.6 also sends it for a request
+                # that it has passed on, when its backend fails before answering. So the outcome stays unknown.
+                call.fail(f"the other side has reset the call, with code {frame.error_code}")
+        elif isinstance(frame, frames.SettingsFrame):
+            if "ACK" not in frame.flags:
+                self._on_settings(frame.settings)
+        elif isinstance(frame, frames.GoAwayFrame):
+            self._on_go_away(frame.last_stream_id)
+        elif isinstance(frame, frames.PushPromiseFrame):
+            raise Violation("HTTP/2 server push is not allowed")
+
+    def _on_headers(self, frame: frames.Frame) -> None:
+        first = self._headers
+        if first is None and isinstance(frame, frames.HeadersFrame):
+            first = self._headers = frame
+        elif first is not None and isinstance(frame, frames.ContinuationFrame) and frame.stream_id == first.stream_id:
+            first.data = bytes(first.data) + frame.data
+        else:
+            raise Violation("the frames of a header block are not contiguous")
+        if len(first.data) > HEADERS_BYTES_MAX:
+            raise Violation(f"a header block has more than {HEADERS_BYTES_MAX} bytes")
+        if "END_HEADERS" not in frame.flags:
+            return
+        self._headers = None
+        number, headers = first.stream_id, self._unpacker.unpack(bytes(first.data))
+        is_last = "END_STREAM" in first.flags
+        if number > self.newest_call:
+            self.on_call(number, headers)
+            if not is_last:
+                return
+        if (call := self.calls.get(number)) is not None:
+            call.receive_headers(headers, is_last=is_last)
+
+    def _on_credit(self, number: int, credit: int) -> None:
+        owner = self.calls.get(number) if number else self
+        if owner is not None:
+            owner.window += credit
+            if owner.window > NUMBER_MAX:
+                raise Violation("a flow control window exceeds the maximum size")
+            self.flush()
+
+    def _on_settings(self, settings: dict[int, int]) -> None:
+        window = settings.get(_Settings.INITIAL_WINDOW_SIZE, self.call_window)
+        frame_bytes = settings.get(_Settings.MAX_FRAME_SIZE, self.frame_bytes)
+        if window > NUMBER_MAX or not FIRST_FRAME_BYTES <= frame_bytes <= LARGEST_FRAME_BYTES:
+            raise Violation("a SETTINGS frame has values that are out of range")
+        for call in self.calls.values():
+            call.window += window - self.call_window  # it may be negative now
+        self.call_window, self.frame_bytes = window, min(frame_bytes, FRAME_BYTES_MAX)
+        self.calls_max = settings.get(_Settings.MAX_CONCURRENT_STREAMS, self.calls_max)
+        table_bytes = settings.get(_Settings.HEADER_TABLE_SIZE, FIRST_HEADER_TABLE_BYTES)
+        if table_bytes < FIRST_HEADER_TABLE_BYTES and self._table_size_update is None:
+            # RFC 9113, 4.3.1. This side never uses the table, so one update to 0 satisfies all later settings too.
+            self._table_size_update = _EMPTY_HEADER_TABLE
+        self.write(_SETTINGS_ACK)
+        if not self._has_settings:
+            self._has_settings = True
+            self.on_ready()
+        self.flush()
+
+    def _on_go_away(self, last_call: int) -> None:
+        if self._dials:
+            for call in [call for number, call in self.calls.items() if number > last_call]:
+                call.fail("the other side accepts no more calls", is_refused=True)
+        self.retire()

@@ -1,0 +1,732 @@
+"""Wires the parts of a node together, without any real network, disk or clock.
+
+``server.main`` runs a `NodeCore` with gRPC, RocksDB and a process. The simulator runs the same class with virtual time,
+a scripted network and a disk in memory.
+
+``NodeCore.__init__`` builds the parts from the bottom up: replicas, controller, coordinators, broker services. Each
+part gets its dependencies through its constructor. Where a part needs one that is built after it, it gets a function
+that looks the later part up when called. Two tables follow: the parts that handle peer methods, and the parts that run
+a background task. To add a part, build it and add it to these tables.
+
+Three things register with a part that already exists: the services with the dispatcher, `DeadLetters` with the local
+queues, and the AMQP front end, which only some clusters load, with `DeadLetters` and the metadata view.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Protocol
+
+import structlog
+
+from raftmq.common.auth.access_keys import Seeds
+from raftmq.common.auth.acl_rules import Rules
+from raftmq.common.auth.audit import AuditLog, client_address
+from raftmq.common.auth.authentication import Authenticator
+from raftmq.common.auth.jwt_tokens import Issuer, TokenVerifier
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import NODE, Caller, CallerKind
+from raftmq.common.auth.producer_id_ownership import ProducerOwners
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import (
+    CONTROLLER_GROUP,
+    BootCount,
+    GroupId,
+    LogIndex,
+    NodeId,
+    PartitionId,
+    ProducerId,
+    QueueId,
+    ReplicaId,
+    StoreId,
+)
+from raftmq.common.protobuf_conversion import to_fields
+from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
+from raftmq.config import Address, NodeConfig
+from raftmq.core.metadata.image import MetadataImage, is_vacant
+from raftmq.core.raft.config import RaftConfig
+from raftmq.core.raft.types import Membership
+from raftmq.errors import NotReady, RaftmqError
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.broker import CallDispatcher, Forwarder, RoutingCounts, ServerFacts, register_services
+from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus, restraints
+from raftmq.node.broker.group_admin import LagWatch
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.monitoring.rate_sampler import Activity, Usage
+from raftmq.node.broker.queues.dead_letters import DeadLetters
+from raftmq.node.broker.security.acl_dry_run import AclDryRun
+from raftmq.node.broker.security.authentication_policy import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.broker.transactions import TransactionClient
+from raftmq.node.controller.cluster_bootstrap import Formation
+from raftmq.node.controller.control_loop import ControlLoop, registration
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.disk_rollback_detection import DiskEpochs
+from raftmq.node.controller.load_meter import LoadMeter
+from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
+from raftmq.node.controller.policy_rollout import PolicyRollout
+from raftmq.node.controller.process_auto_join import ProcessAdmission
+from raftmq.node.controller.quorum_watch import QuorumWatch
+from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
+from raftmq.node.controller.reassignment_driver import Operations, VoterRestorer
+from raftmq.node.controller.reconciler import Reconciler
+from raftmq.node.controller.recovery import Recovery
+from raftmq.node.controller.unused_topics import UnusedTopics
+from raftmq.node.coordinator.committed_offset_poller import GroupPositions
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.coordinator.transactions import TransactionCoordinator
+from raftmq.node.io_interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
+from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.replica.compaction.cleaner import LogCleaner
+from raftmq.node.replica.compaction.policy import Expiry
+from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.manager import ReplicaManager, ReplicaSettings
+from raftmq.node.replica.membership import missing
+from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.replica.queues.maintenance import QueueMaintenance, TopicGroups
+from raftmq.node.replica.queues.settings import SettingsContext
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
+
+_log = structlog.get_logger(__name__)
+
+COMMIT_NOTIFY_DELAY_MS = 10
+"""How long a leader delays a message that carries only a new commit index (see ``RaftConfig``). Without the delay, half
+of a partition's messages would be of this kind when one record is in flight."""
+NEW_ID_WITHIN_MS = 10_000
+
+
+class Links(Transport, Protocol):
+    """A node's connections to other nodes, which carry Raft traffic (``io_interfaces.Transport``), forwarded calls and
+    snapshots."""
+
+    def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None: ...
+    def redial_now(self, node: NodeId) -> None: ...
+    def is_connected(self, node: NodeId) -> bool: ...
+    async def forward(
+        self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
+    ) -> peer_pb2.ForwardResponse: ...
+    async def identify(
+        self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
+    ) -> peer_pb2.IdentifyResponse: ...
+    def fetch_snapshot(
+        self, node: NodeId, group: GroupId, from_index: LogIndex
+    ) -> AsyncGenerator[SnapshotPart, None]: ...
+
+
+@dataclass(slots=True)
+class ElectionStats:
+    """Counts the elections and failures of all replicas on this node since the process started."""
+
+    campaigns: int = 0
+    """The number of terms in which a replica on this node requested votes."""
+    won: int = 0
+    leaderships_ended: int = 0
+    halts: int = 0
+    started_over: int = 0
+    """The number of replicas that were found damaged and are rebuilt from other nodes."""
+
+
+async def _accepts_nothing(_host: str, _port: int) -> bool:
+    return False
+
+
+@frozen
+class ProcessProbes:
+    """Callbacks through which a node reads status that only its server process has. The defaults suit the simulator."""
+
+    unready: Callable[[], Sequence[str]] = tuple
+    """Returns the readiness checks that fail, one line each."""
+    slow_sync_ms: Callable[[], int] = lambda: 0
+    """Returns how long a sync takes while the disk is slow, and 0 otherwise."""
+    usage: Callable[[], Usage] = Usage
+    """Returns the CPU time, memory and disk space in use."""
+    accepts: Callable[[str, int], Awaitable[bool]] = _accepts_nothing
+    """Returns whether any process accepts connections at a host and port."""
+    plain_text_clients: Callable[[], Sequence[str]] = tuple
+    """Returns the hosts that recently connected without TLS."""
+
+
+NO_PROBES = ProcessProbes()
+
+
+class BackgroundTask(Protocol):
+    """A component of a node that runs in the background for as long as the node does."""
+
+    async def run(self) -> None:
+        """Run until cancelled. An exception stops the node."""
+
+
+class NodeCore(ReplicaEvents):
+    """Owns all parts of a node, and receives everything that arrives from other nodes (``io_interfaces.Receiver``).
+
+    Call ``start`` once, before anything else, and then run ``upkeep`` for as long as the node runs.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        formation: Formation,
+        *,
+        store: Store,
+        links: Links,
+        reader: LogReader,
+        wake: Callable[[], None],
+        rearm: Callable[[], None],
+        clock: Clock,
+        rng: Random,
+        entropy: Callable[[int], bytes] = secrets.token_bytes,
+        security: Security = PLAIN_TEXT,
+        probes: ProcessProbes = NO_PROBES,
+        audit: AuditLog | None = None,
+    ) -> None:
+        cluster, limits, timeouts = config.cluster, config.cluster.limits, config.cluster.timeouts
+        self.me = ReplicaId(config.node_id, store.identity.store_id)
+        self.elections = ElectionStats()
+        self._config = config
+        self._formation = formation
+        self._links = links
+        self._probes = probes
+        self._image = MetadataImage()
+        self._open_image: MetadataImage | None = None
+        """The last image in which no node is removed. While it is current, frames need no check of their sender."""
+        self._image_due = False
+        self._started = False
+        self._boots: dict[NodeId, BootCount] = {}
+        self._peers = PeerAddresses(config)
+        forwarder = Forwarder(self._forward)
+        forward = self.forward = forwarder.own
+
+        # Replicas: the Raft groups on this disk, and the partitions and queues in them.
+        replica_settings = settings(config, formation.restored_ms)
+        replicas = self.replicas = ReplicaManager(
+            self.me, replica_settings, store, links, clock, rng, wake, self, rearm=rearm
+        )
+        self.snapshots = SnapshotSender(replicas, reader, limits.snapshot_bytes_per_s)
+        self.cleaner = LogCleaner(replicas, reader)
+        self._expiry = Expiry(replicas, reader, clock)
+        self.received = SnapshotReceiver(replicas, links.fetch_snapshot)
+        local_partitions = self.local_partitions = LocalPartitions(
+            replicas,
+            reader,
+            clock,
+            limits.produce_memory_bytes,
+            limits.memory_bytes,
+            self.partition_of,
+            self._name_of_queue,
+        )
+        self.queues = LocalQueues(local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes)
+        self._queue_maintenance = QueueMaintenance(self.queues, replicas, self._queue_groups, limits.queue_held_bytes)
+
+        # Controller: the cluster's metadata, its nodes, and the operations that move replicas.
+        controller = self.controller = Controller(cluster, formation.cluster_id, local_partitions, forward)
+        self._reconciler = Reconciler(replicas, controller.is_current)
+        self._control_loop = ControlLoop(
+            controller,
+            local_partitions,
+            me=registration(config, self.me, store.identity.boot_count),
+            forward=forward,
+            clock=clock,
+            session_timeout_ms=timeouts.session_timeout_ms,
+        )
+        self.epochs = DiskEpochs(
+            self.me, store, write=replicas.write_node, forward=forward, deliver=replicas.on_frame, entropy=entropy
+        )
+        self._discovery = PeerDiscovery(
+            formation.cluster_id,
+            request=formation.question(cluster.cluster, self.me, config.peer_address.host, config.peer_address.port),
+            identify=links.identify,
+            peers=self._peers,
+            unreached=self._unreached,
+            has_controller=lambda: controller.controller() is not None,
+            heard=lambda: self._adopt(self._image),
+        )
+        group_admin = RaftGroupAdmin(local_partitions, forward, clock)
+        load_meter = LoadMeter(
+            local_partitions, forward, clock, free_bytes=lambda: self.activity.usage().disk_free_bytes
+        )
+        self.operations = Operations(
+            controller,
+            local_partitions,
+            groups=group_admin,
+            metadata_group=self._control_loop.metadata_group,
+            identify=links.identify,
+            clock=clock,
+            measuring=load_meter,
+            snapshot_bytes_per_s=limits.snapshot_bytes_per_s,
+        )
+        self.recovery = Recovery(
+            controller,
+            local_partitions,
+            forward=forward,
+            identify=links.identify,
+            addresses=lambda: self._peers.dialled,
+            clock=clock,
+            heard_within_ms=timeouts.election_timeout_ms,
+        )
+        voter_restorer = VoterRestorer(controller, local_partitions, group_admin)
+        quorum_watch = QuorumWatch(replicas, self.partition_of)
+
+        # Coordinators of consumer groups and of transactions.
+        coordinator = self.coordinator = Coordinator(
+            local_partitions,
+            image=lambda: controller.image,
+            is_current=controller.is_current,
+            clock=clock,
+            offsets_retention_ms=timeouts.offsets_retention_ms,
+        )
+        self._positions = GroupPositions(coordinator, local_partitions, forward, controller, clock)
+        self._ends = TransactionEnds(local_partitions, coordinator, forward, controller)
+        self.transactions = TransactionCoordinator(local_partitions, self._ends, self._new_producer_id, clock)
+
+        # Broker: the dispatcher of client calls, the services behind it, and the parts that make such calls.
+        acl_dry_run = self._acl_dry_run()
+        dispatcher = self.dispatcher = CallDispatcher(
+            local_partitions,
+            controller,
+            forwarder,
+            rng,
+            admission=Admission(self._authorizer(audit), is_closed=cluster.is_closed, acl_dry_run=acl_dry_run),
+            authenticator=self._authenticator(audit),
+        )
+        transaction_client = TransactionClient(local_partitions, controller, dispatcher)
+        self.view = MetadataView(local_partitions, controller, self.queues, transaction_client)
+        self.routed = RoutingCounts()
+        self.lag = LagWatch(coordinator, dispatcher, lambda: controller.image, clock)
+        self.activity: Activity = Activity(
+            local_partitions,
+            controller,
+            coordinator,
+            clock,
+            traffic=local_partitions.traffic,
+            lags=lambda: self.lag.known,
+            measure=probes.usage,
+            connections=dispatcher.connections,
+        )
+        rollout = PolicyRollout(controller)
+        register_services(
+            dispatcher,
+            self.view,
+            store=store,
+            copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s),
+            operations=self.operations,
+            recovery=self.recovery,
+            rollout=rollout,
+            coordinator=coordinator,
+            transactions=self.transactions,
+            activity=self.activity,
+            routed=self.routed,
+            nodes=OtherNodes(
+                config.node_id,
+                known=lambda: self._peers.dialled,
+                is_connected=links.is_connected,
+                accepts=self._accepts,
+                heard_within_ms=timeouts.session_timeout_ms,
+            ),
+            facts=ServerFacts(
+                boot_count=store.identity.boot_count,
+                max_message_bytes=limits.max_message_bytes,
+                max_batch_bytes=limits.max_batch_bytes,
+                produce_timeout_ms=timeouts.produce_timeout_ms,
+                unready=probes.unready,
+                transaction_timeout_max_ms=timeouts.transaction_timeout_max_ms,
+            ),
+            health=NodeHealth(
+                unready=probes.unready,
+                restraints=lambda: restraints(
+                    local_partitions.backpressure, dispatcher.quotas, controller.image, clock.tick()
+                ),
+                slow_sync_ms=probes.slow_sync_ms,
+            ),
+            security=SecurityStatus(
+                is_open=not cluster.is_closed,
+                enforces_permissions=cluster.permissions is not None,
+                acl_dry_run=acl_dry_run,
+                tls=security,
+                plain_text_clients=probes.plain_text_clients,
+            ),
+            clock=clock,
+            rng=rng,
+            consumer_timeout_ms=timeouts.consumer_timeout_ms,
+        )
+        self._unused = UnusedTopics(controller, local_partitions, forward, dispatcher.readers)
+        self.dead_letters = DeadLetters(self.view, dispatcher)
+
+        self.peer_methods = PeerMethods.joined(
+            controller.peer_methods,
+            self.epochs.peer_methods,
+            group_admin.peer_methods,
+            load_meter.peer_methods,
+            self.recovery.peer_methods,
+            self._unused.peer_methods,
+            self._positions.peer_methods,
+            self._ends.peer_methods,
+        )
+        # The tasks start in this order. Changing it changes the trace of every simulator seed.
+        self._background_tasks: tuple[BackgroundTask, ...] = (
+            self.epochs,
+            self._control_loop,
+            self._discovery,
+            self.operations,
+            voter_restorer,
+            self._unused,
+            rollout,
+            coordinator,
+            self._positions,
+            self.transactions,
+            self.lag,
+            self._queue_maintenance,
+            self.cleaner,
+            self._expiry,
+            quorum_watch,
+            self.dead_letters,
+            ProcessAdmission(config.additional_processes, controller, self.operations, forward),
+        )
+
+    async def _new_producer_id(self) -> ProducerId:
+        return ProducerId(await self.controller.producer_ids.allocate(1, NEW_ID_WITHIN_MS))
+
+    def _authenticator(self, audit: AuditLog | None) -> Authenticator:
+        tls = self._config.cluster.tls
+        return Authenticator(
+            lambda: self.controller.image.users,
+            self._formation.cluster_id,
+            tokens=_tokens(self._config),
+            seeds=Seeds(None if tls is None else tls.seed_file),
+            note_failure=None if audit is None else audit.login_failed,
+        )
+
+    def _authorizer(self, audit: AuditLog | None) -> Authorizer | None:
+        section = self._config.cluster.permissions
+        if section is None:
+            return None
+        owners = ProducerOwners(lambda: self.controller.image.users.secret, self.controller.ensure_secret)
+        permissions = Permissions(section.administrators, self._rules)
+        return Authorizer(permissions, owners, lambda: self.controller.image, audit=audit)
+
+    def _acl_dry_run(self) -> AclDryRun | None:
+        cluster = self._config.cluster
+        if cluster.tls is None or cluster.permissions is not None:
+            return None
+        return AclDryRun(lambda: self.controller.image.rules, image=lambda: self.controller.image)
+
+    def _rules(self) -> Rules:
+        """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it
+        started, because older rules may allow what has since been revoked."""
+        if not self.controller.was_current():
+            raise NotReady("this node has not received the ACL rules from the controller yet")
+        return self.controller.image.rules
+
+    async def _accepts(self, node: NodeId) -> bool:
+        address = self._peers.dialled.get(node)
+        return address is not None and await self._probes.accepts(*address)
+
+    def kafka_address(self, node: NodeId) -> tuple[str, int] | None:
+        """Return the address at which Kafka clients reach `node`, or None if it has no Kafka listener.
+
+        The address comes from the node's heartbeats. For a node that has sent no heartbeat yet, or that runs an older
+        release, it comes from this node's configuration file.
+        """
+        return self.replicas.heartbeats.peer(node).kafka_address or self._config.kafka_address(node)
+
+    def listener_address(self, listener: str, key: str, node: NodeId) -> Address | None:
+        """Return the address that `node` advertises for a port of a named listener, or None if it has no such port.
+
+        It has the same sources as ``kafka_address``.
+        """
+        heard = self.replicas.heartbeats.peer(node).listener_addresses
+        found = (Address(host, port) for name, host, port in heard if name == f"{listener}.{key}")
+        return next(found, None) or self._config.advertised(listener, key, node)
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether an operator has removed this node from the cluster, as far as this node knows."""
+        return self._control_loop.is_removed
+
+    @property
+    def trouble(self) -> str:
+        """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
+        return self.recovery.trouble or self._control_loop.trouble
+
+    @property
+    def processes_down(self) -> tuple[NodeId, ...]:
+        """This node's additional processes that are in service according to the metadata, but cannot be reached."""
+        own = (number for number, node in self._image.nodes.items() if node.parent == self.me.node and not node.leaving)
+        return tuple(sorted(number for number in own if not self._links.is_connected(number)))
+
+    @property
+    def missing(self) -> str:
+        """Describe which nodes are unreachable and what to do about it, while this node knows of no controller
+        leader."""
+        return self._discovery.missing
+
+    def start(self) -> None:
+        """Dial the other nodes and start the replicas on this disk. A new disk gets a replica of the metadata group."""
+        self._started = True
+        self._adopt(self.controller.image)
+        if self.replicas.group(CONTROLLER_GROUP) is None:
+            voters = frozenset(self._formation.voters)
+            # A node that joined later is a learner until the controller's leader has admitted it.
+            first = Membership(voters, learners=frozenset({self.me}) - voters)
+            self.replicas.create(CONTROLLER_GROUP, first, eager=self.me == min(voters))
+
+    async def upkeep(self) -> None:
+        """Run all background tasks until cancelled, or until one of them fails."""
+        await asyncio.gather(*(task.run() for task in self._background_tasks))
+
+    # -- messages from other nodes -----------------------------------------------------------------------------------
+
+    def has_removed(self, node: NodeId) -> bool:
+        """Return whether `node` was removed from the cluster. Its certificate may still be valid, but grants no access.
+
+        A node that is being removed stays a member of the metadata group until it has learned of its removal. The
+        members of that group are known from the log as soon as this process starts, and the metadata a moment later.
+        This node may also have been down when `node` was added again. It learns of that from other nodes: they name
+        `node` as the controller leader or, while there is no leader, list it during peer discovery
+        (``controller.peer_addresses``).
+        """
+        has_read = self.controller.has_read()
+        if has_read and not self._image.has_removed(node):
+            return False
+        group = self.replicas.group(CONTROLLER_GROUP)
+        if group is None or any(member.node == node for member in group.node.membership.all):
+            return False
+        leader = self.controller.controller()
+        return (leader is None or leader[0] != node) and node not in self._discovery.members
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        if self._image is not self._open_image:
+            if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
+                return
+            if self.controller.has_read() and not self._image.removed:
+                self._open_image = self._image
+        self.epochs.on_frame(peer, frame)
+        if self._boots.get(peer.node) != peer.boot:
+            # The peer has just come up, so this node's links to it can reconnect without their backoff.
+            self._boots[peer.node] = peer.boot
+            self._links.redial_now(peer.node)
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        self.replicas.on_peer_up(node, channel)
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
+        _log.warning("process of a peer is gone", peer=node, boot=boot)
+        self.replicas.on_peer_lost(node, boot)
+
+    async def serve_forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
+        """Handle a call from another node: a forwarded client call ("/...") or a peer method. Raises RaftmqError."""
+        if not self._started:
+            raise NotReady("this node is still starting")
+        if call.method.startswith("/"):
+            client_address.set(f"node {call.from_node}")
+            caller = Caller.let_in(call.caller.user) if call.HasField("caller") else NODE
+            remaining_ms = call.remaining_ms or None
+            response = await self.dispatcher.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
+        else:
+            response = await self.peer_methods.call(call.method, call.request, call.remaining_ms)
+        return peer_pb2.ForwardResponse(response=response)
+
+    async def _forward(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
+        call = peer_pb2.ForwardRequest(
+            cluster_id=self._formation.cluster_id,
+            from_node=self.me.node,
+            method=method,
+            request=request,
+            remaining_ms=remaining_ms,
+            caller=None if caller.kind is CallerKind.NODE else peer_pb2.Caller(user=caller.name),
+        )
+        return (await self._links.forward(node, call, remaining_ms / 1000)).response
+
+    # -- replica events ----------------------------------------------------------------------------------------------
+
+    def leader_known(self, notice: LeaderNotice) -> None:
+        if notice.leader == self.me.node and notice.in_sync:
+            _log.info("replicas in sync", group=notice.group, term=notice.term, nodes=list(notice.in_sync))
+        if self._started:
+            self.controller.wake_waiting()
+
+    def group_progressed(self, replica: Replica) -> None:
+        self.cleaner.look(replica)
+        if self._started:
+            self._unused.progressed(replica)
+        if replica.id == CONTROLLER_GROUP and not self._image_due and self._started:
+            # Defer this until the replicas' round is over, because applying the metadata creates and removes groups.
+            self._image_due = True
+            asyncio.get_running_loop().call_soon(self._follow_image)
+
+    def snapshot_ordered(self, order: SnapshotFetch) -> None:
+        self.received.ordered(order)
+
+    def campaign_began(self, replica: Replica) -> None:
+        self.elections.campaigns += 1
+        _log.info("campaign", group=replica.id, term=replica.node.term)
+
+    def leadership_began(self, replica: Replica) -> None:
+        self.elections.won += 1
+        self._queue_maintenance.leadership_began(replica)
+        _log.info("leadership began", group=replica.id, term=replica.node.term)
+
+    def leadership_ended(self, replica: Replica) -> None:
+        self.elections.leaderships_ended += 1
+        timeout = self._config.cluster.timeouts.election_timeout_ms // 2  # a leader gives up after a full timeout
+        down = missing((voter.node for voter in replica.voters()), lambda node: self.replicas.silence(node) > timeout)
+        if down:
+            _log.warning("leadership ended", group=replica.id, term=replica.node.term, reason="quorum lost", away=down)
+        else:
+            _log.info("leadership ended", group=replica.id, term=replica.node.term, reason="another replica takes over")
+
+    def history_conflict(self, replica: Replica, conflict: str) -> None:
+        last = replica.node.last_index
+        _log.error(
+            "the other replicas contradict what is committed here",
+            group=replica.id,
+            conflict=conflict,
+            last_index=last,
+            next_offset=replica.machine.next_offset,
+        )
+
+    def replica_started_over(self, group: GroupId, reason: str) -> None:
+        self.elections.started_over += 1
+        _log.error("damaged replica is rebuilt", group=group, reason=reason)
+
+    def replica_halted(self, replica: Replica) -> None:
+        self.elections.halts += 1
+        _log.error("replica halted", group=replica.id, term=replica.node.term, reason=replica.halted)
+
+    def _follow_image(self) -> None:
+        self._image_due = False
+        image = self.controller.image
+        if image is not self._image:
+            are_rules_new = image.rules is not self._image.rules
+            grown = image.grown_since(self._image)
+            self.queues.end_waits(grown)
+            self.local_partitions.end_waits(set(grown))
+            self._queue_maintenance.follow(self._image, image)
+            self._adopt(image)
+            if are_rules_new and self.dispatcher.authorizer is not None:
+                self.dispatcher.authorizer.rules_changed()
+        self._reconciler.follow(image)
+        self.controller.wake_waiting()
+
+    def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
+        """Return the (topic, partition) that `group` replicates, as far as this node knows."""
+        return self.controller.image.groups.get(group)
+
+    def _name_of_queue(self, queue: QueueId) -> str:
+        group = self.controller.image.queue_groups.get(queue)
+        return "" if group is None else group.name
+
+    def _settings_context(self, group: GroupId) -> SettingsContext:
+        image = self.controller.image
+        found = image.partition(group)
+        partitions = 1 if found is None else len(found[0].partitions)
+        return SettingsContext(partitions, image.cluster_version, self.controller.cluster_id)
+
+    def _queue_groups(self, group: GroupId) -> TopicGroups | None:
+        """Return the queue groups that the partition of Raft group `group` should have, or None if the partition is
+        unknown or this node's metadata may be outdated.
+        """
+        image = self.controller.image
+        found = image.partition(group)
+        if found is None or not self.controller.is_current():
+            return None
+        return TopicGroups(self.controller.queue_groups.of(found[0].topic_id), image.next_queue_group_id)
+
+    def _adopt(self, image: MetadataImage) -> None:
+        self._unused.follow(self._image, image)
+        self._image = image
+        self._peers.follow(image, self._unreached())
+        nodes = self._peers.dialled
+        unknown = {node: at for node, at in self._discovery.addresses.items() if node not in nodes}
+        self._links.set_peers(nodes | unknown)
+        self.replicas.set_nodes(sorted({*nodes, *unknown, self.me.node}))
+
+    def _unreached(self) -> list[NodeId]:
+        return [node for node in self._peers.dialled if not self._links.is_connected(node)]
+
+    def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
+        """Respond to a peer's ``Identify`` handshake. The response names this node's cluster, and says whether the
+        peer's disk is registered in it.
+        """
+        sender = getattr(request, "from")  # a keyword in Python
+        known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))
+        if request.HasField("at") and request.seed_digest == self._formation.seed_digest:
+            self._peers.report(NodeId(sender.node), request.at.peer_host, request.at.peer_port, self._unreached())
+        nodes = self.controller.image.nodes
+        answer = self._formation.answer(
+            self.me,
+            admits_you=known and self.controller.is_current(),
+            nodes=[
+                peer_pb2.NodeAddress(node=node, peer_host=host, peer_port=port)
+                for node, (host, port) in sorted(self._peers.known().items())
+            ],
+            has_controller=self.controller.controller() is not None,
+            vacant_nodes=[node for node, record in sorted(nodes.items()) if is_vacant(record.id)],
+        )
+        if request.lost_history:
+            answer.newest_term = self.replicas.newest_term
+            if (epoch := self.epochs.witnessed(StoreId(sender.store))) is not None:
+                answer.witnessed.CopyFrom(peer_pb2.DiskEpoch(**to_fields(epoch)))
+        return answer
+
+    # -- shutdown ----------------------------------------------------------------------------------------------------
+
+    async def hand_over(self) -> None:
+        """Transfer every leadership on this node to an in-sync replica, wait for the transfers, and accept no new
+        leadership."""
+        if self.epochs.is_lost:
+            return  # this node drops all frames, so it would not learn that another replica leads
+        self.replicas.heartbeats.is_leaving = True
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._config.cluster.timeouts.shutdown_timeout_ms / 1000
+        stuck: set[GroupId] = set()
+        while loop.time() < deadline:
+            led = [group for group in self.local_partitions.led_groups() if group not in stuck]
+            if not led:
+                return
+            for group in led:
+                try:
+                    self.local_partitions.transfer(group, None)
+                except RaftmqError as error:
+                    _log.info("leadership stays until the end", group=group, reason=error.message)
+                    stuck.add(group)
+            await asyncio.sleep(0.05)
+
+
+def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
+    """Return the replica settings that follow from a node's configuration."""
+    timeouts, limits = config.cluster.timeouts, config.cluster.limits
+    return ReplicaSettings(
+        raft=RaftConfig(
+            election_timeout=timeouts.election_timeout_ms,
+            heartbeat_interval=timeouts.heartbeat_interval_ms,
+            group_heartbeats=False,
+            commit_notify_delay=COMMIT_NOTIFY_DELAY_MS,
+        ),
+        replica_lag_max=timeouts.replica_lag_max_ms,
+        tail_bytes=limits.tail_cache_bytes,
+        restored_ms=restored_ms,
+        downgrade_window_ms=timeouts.downgrade_window_ms,
+        kafka_address=config.kafka_address(config.node_id),
+        listener_addresses=config.listener_addresses,
+    )
+
+
+def _tokens(config: NodeConfig) -> TokenVerifier | None:
+    """Return the verifier for tokens of external issuers, or None if cluster.yml names no issuer."""
+    permissions = config.cluster.permissions
+    if permissions is None or not permissions.tokens:
+        return None
+    return TokenVerifier(
+        Issuer(one.issuer, one.audience, one.keys if one.keys.startswith("https://") else Path(one.keys), one.claim)
+        for one in permissions.tokens
+    )

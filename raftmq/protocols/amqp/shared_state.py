@@ -1,0 +1,146 @@
+"""The state that all AMQP connections of a node share: broker access, tasks, memory accounting and metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+import structlog
+
+from raftmq.common.ids import NodeId
+from raftmq.config import ClusterConfig
+from raftmq.errors import MemoryPressure
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.io_interfaces import Forward
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.client_context import ClientContext
+from raftmq.protocols.log_limiter import LogLimiter
+from raftmq.protocols.privileged_calls import Grant
+
+_log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
+"""The first and the longest pause before a retry."""
+EVENTS = (
+    "published", "unroutable", "refused", "delivered", "acknowledged", "acknowledged_late", "requeued", "rejected",
+    "dead_lettered", "dropped",
+)  # fmt: skip
+"""The message events that the metrics count."""
+
+
+class AmqpContext:
+    """The shared state of the AMQP front end on one node.
+
+    `forward` calls a peer, and `is_connected` returns whether this node's links to a peer are up.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        view: MetadataView,
+        calls: CallDispatcher,
+        counts: CallCounts,
+        forward: Forward,
+        is_connected: Callable[[NodeId], bool],
+    ) -> None:
+        self.limits = config.limits
+        self.consumer_timeout_ms = config.timeouts.consumer_timeout_ms
+        self.view = view
+        self.cluster = view.controller
+        self.calls = calls
+        self.call_counts = counts
+        self.leaders = LeaderWatch(view.local_partitions)
+        self.forward = forward
+        self.is_connected = is_connected
+        self.messages = dict.fromkeys(EVENTS, 0)
+        self.bytes_in_flight = 0
+        """The size of the messages that were published and have not reached their queues yet."""
+        self.bytes_in_memory = 0
+        """The size of the messages in this node's transient queues."""
+        self.stall_reason = ""
+        """The error that currently delays messages on their way to a queue, if there is one."""
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self.log_limiter = LogLimiter()
+
+    def elevated(self, grant: Grant) -> ClientContext:
+        """Return a context that calls the broker with the node's permissions, for work that belongs to no single
+        client."""
+        return ClientContext(self.calls, self.call_counts, leaders=self.leaders).elevated(grant)
+
+    # -- tasks -------------------------------------------------------------------------------------------------------
+
+    def spawn(self, work: Coroutine[Any, Any, T], variables: contextvars.Context | None = None) -> asyncio.Task[T]:
+        """Run `work` in a task. `variables` are the context variables of the connection that it belongs to."""
+        task = asyncio.create_task(work, name="amqp", context=variables or contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.error("the amqp port failed with a bug", exc_info=error)
+
+    async def cancel(self) -> None:
+        """Cancel all tasks, including those that are started during the cancellation."""
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(set(self._tasks))
+
+    # -- memory ------------------------------------------------------------------------------------------------------
+
+    def add_in_flight(self, size: int) -> None:
+        """Add `size` to the count of message bytes in flight on this node. A negative size releases bytes."""
+        self.bytes_in_flight += size
+        if size > 0:
+            self.calls.budget.take(size)
+        else:
+            self.calls.budget.give(-size)
+
+    def shortage(self, size: int) -> str:
+        """Return why a message of `size` bytes cannot be accepted now, or an empty string if it can."""
+        if self.bytes_in_flight and self.bytes_in_flight + size > self.limits.produce_memory_bytes:
+            return self.stall_reason or "messages are waiting to be written to disk"
+        try:
+            self.calls.budget.check(size)
+        except MemoryPressure:
+            return "low on memory"
+        return ""
+
+    @property
+    def is_memory_full(self) -> bool:
+        """Whether this node's transient queues have reached their memory limit."""
+        return self.bytes_in_memory >= self.limits.temporary_queue_bytes or (
+            self.bytes_in_memory > 0 and self.calls.budget.is_tight
+        )
+
+
+class Progress:
+    """Counts how many operations have begun and how many have finished, so that a caller can wait for all that have
+    begun so far. The operations must finish in order.
+    """
+
+    def __init__(self) -> None:
+        self.begun = 0
+        self.ended = 0
+        self._changed: asyncio.Event | None = None
+
+    def reach(self, ended: int) -> None:
+        self.ended = max(ended, self.ended)
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
+
+    async def caught_up(self) -> None:
+        await self.reached(self.begun)
+
+    async def reached(self, wanted: int) -> None:
+        while self.ended < wanted:
+            self._changed = self._changed or asyncio.Event()
+            await self._changed.wait()

@@ -1,0 +1,110 @@
+"""Gives the other protocols access to transient queues, as ``node.broker.exchange_routing.TransientQueues``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.exchanges import Route
+from raftmq.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    MemoryPressure,
+    Outcome,
+    OverflowDropped,
+    QueueFull,
+    Unavailable,
+)
+from raftmq.node.broker.exchange_routing import Headers
+from raftmq.protocols.amqp.declarations import exchange_of
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.message_envelope import TTL_MS_MAX, Envelope, route_of
+from raftmq.protocols.amqp.queue_interface import Receipt
+from raftmq.protocols.amqp.queue_registry import Queues
+from raftmq.protocols.amqp.record_mapping import envelope_of
+from raftmq.protocols.amqp.routing import Routes
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.transient.cluster_registry import place_of
+from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.x_death import from_client
+from raftmq.v1 import types_pb2
+
+
+class TransientQueueBridge:
+    """Looks up, routes to and publishes to the transient queues of all nodes."""
+
+    def __init__(self, context: AmqpContext, queues: Queues, routes: Routes) -> None:
+        self._context = context
+        self._queues = queues
+        self._routes = routes
+
+    async def exists(self, name: str) -> bool:
+        queue = await self._queues.find(name, is_expected=False)
+        return queue is not None and name not in self._context.cluster.image.topics
+
+    def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
+        route = self._routes.router().route(exchange, routing_key, headers)
+        places = (place_of(binding.topic) for step in route.steps for binding in step.bindings)
+        queues = list(dict.fromkeys(place[1] for place in places if place is not None))
+        if not queues:
+            return route, ()
+        steps = tuple(
+            replace(step, bindings=tuple(one for one in step.bindings if place_of(one.topic) is None))
+            for step in route.steps
+        )
+        return replace(route, topics=tuple(one for one in route.topics if place_of(one) is None), steps=steps), queues
+
+    async def deliver(
+        self, queues: Sequence[str], exchange: str, routing_key: str, records: Sequence[types_pb2.Record], limit_ms: int
+    ) -> None:
+        context = self._context
+        targets = {name: target for name in queues if (target := self._queues.target(name)) is not None}
+        if context.is_memory_full and any(isinstance(target, MemoryQueue) for target in targets.values()):
+            raise MemoryPressure("the transient queues of this node have reached their memory limit")
+        now_ms = context.view.local_partitions.wall_ms()
+        messages = self._messages(exchange, routing_key, records, now_ms)
+        size = sum(envelope.size + len(record.value) for envelope, record in messages)
+        if reason := context.shortage(size):
+            raise MemoryPressure(f"transient queues cannot accept messages now: {reason}")
+        arrived = asyncio.Event()
+
+        def ended(receipt: Receipt) -> None:
+            context.add_in_flight(-receipt.size)
+            arrived.set()
+
+        context.add_in_flight(size)
+        receipt, wrapped = Receipt(ended, size), [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
+        for envelope, record in messages:
+            for queue in wrapped:
+                queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
+        receipt.done()
+        try:
+            async with asyncio.timeout(limit_ms / 1000):
+                await arrived.wait()
+        except TimeoutError:
+            raise DeadlineExceeded("the node of a transient queue did not respond in time") from None
+        # The error must not reveal a generated name. A full queue is final, because a retry would reach the others too.
+        if isinstance(receipt.error, QueueFull):
+            raise OverflowDropped("a transient queue is full", outcome=Outcome.UNKNOWN)
+        if receipt.error is not None:
+            raise Unavailable("the node of a transient queue did not respond", outcome=Outcome.UNKNOWN)
+
+    def _messages(
+        self, exchange: str, routing_key: str, records: Sequence[types_pb2.Record], now_ms: int
+    ) -> list[tuple[Envelope, types_pb2.Record]]:
+        """Return the records that have not expired, each with the envelope of a message published to `exchange`."""
+        known = self._context.cluster.image.exchanges.get(exchange)
+        route = route_of(local_name(exchange) if known is None else exchange_of(known).name, routing_key)
+        messages = []
+        try:
+            for record in records:
+                envelope = from_client(envelope_of(record, routing_key))
+                if not record.expires_at_ms:
+                    messages.append((envelope.changed(route), record))
+                elif (ttl_ms := record.expires_at_ms - max(now_ms, record.deliver_at_ms)) > 0:
+                    messages.append((envelope.changed(route, expiration=b"%d" % min(ttl_ms, TTL_MS_MAX)), record))
+        except AmqpError as error:
+            raise InvalidArgument(f"a record is not a valid AMQP message: {error}", field="records") from None
+        return messages

@@ -1,0 +1,225 @@
+"""The directory of all transient queues in the cluster: their nodes, bindings and consumers. This does no IO.
+
+A *fact* is one directory entry. Each node has its own facts, which only it changes, and copies of the other nodes'
+facts (see ``gossip``). No consensus or storage is needed, because a fact is useless once its node is gone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import TypeVar
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import NodeId
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.exchanges.matching import Headers, Matcher
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
+from raftmq.protocols.amqp.declarations import Declaration, from_label
+
+
+class FactKind(IntEnum):
+    """What an entry of the transient queue directory describes. The numbers are part of the peer protocol."""
+
+    QUEUE = 1
+    BINDING = 2
+    CONSUMERS = 3
+
+
+T = TypeVar("T")
+Key = tuple[int, str, str]
+"""The kind of a fact, its queue, and the binding if it is one."""
+_EXCLUSIVE = "exclusive"
+
+
+@frozen
+class Home:
+    """The node that holds a transient queue, and the queue's declaration."""
+
+    node: NodeId
+    born: int
+    """The creation time in nanoseconds since 1970, by that node's clock. It distinguishes queues of the same name."""
+    declared: Declaration
+
+
+@dataclass(slots=True)
+class _Copy:
+    incarnation: int
+    version: int = 0
+    facts: dict[Key, str] = field(default_factory=dict)
+
+
+def binding_text(exchange: str, binding: Binding) -> str:
+    """Serialize a binding for the directory, leaving out the queue that it leads to."""
+    headers = [[name, value.hex()] for name, value in binding.headers]
+    return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
+
+
+def exchange_in(text: str) -> str:
+    return str(json.loads(text)[0])
+
+
+def place_of(topic: str) -> tuple[NodeId, str] | None:
+    """Split a binding destination of the form "NODE:QUEUE" into its node and queue, or return None if it names a
+    topic."""
+    node, colon, queue = topic.partition(":")
+    return (NodeId(int(node)), queue) if colon else None
+
+
+class Directory:
+    """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names.
+
+    `on_own` is called with each fact of this node that changes, and `on_others` with each queue about which another
+    node's facts have changed.
+    """
+
+    def __init__(
+        self,
+        me: NodeId,
+        *,
+        on_own: Callable[[Key], None] = lambda _: None,
+        on_others: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self.me = me
+        self.own: dict[Key, str] = {}
+        self.version = 0
+        """The version of `own`."""
+        self.routes_version = 0
+        """This changes whenever a message could be routed differently than before."""
+        self._on_own = on_own
+        self._on_others = on_others
+        self._copies: dict[NodeId, _Copy] = {}
+        self._homes: dict[str, dict[NodeId, Home]] = {}
+        self._consumers: dict[str, dict[NodeId, str]] = {}
+        self._bindings: dict[str, Bindings] = {}
+        self._matchers: dict[str, Matcher] = {}
+
+    # -- queries -----------------------------------------------------------------------------------------------------
+
+    def home(self, queue: str) -> Home | None:
+        """Return the node and declaration of a transient queue on another node, or None if there is none.
+
+        If several nodes have a queue of this name, the newest queue wins.
+        """
+        found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
+        return max(found, key=lambda home: (home.born, home.node), default=None)
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers that `queue` has on other nodes."""
+        counts = self._consumers.get(queue, {}).items()
+        return sum(1 if value == _EXCLUSIVE else int(value) for node, value in counts if node != self.me)
+
+    def has_exclusive_consumer(self, queue: str) -> bool:
+        return _EXCLUSIVE in (value for node, value in self._consumers.get(queue, {}).items() if node != self.me)
+
+    def has_bindings(self, exchange: str) -> bool:
+        return exchange in self._bindings
+
+    def fitting(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Collection[Binding]:
+        bindings = self._bindings.get(exchange.name)
+        if bindings is None:
+            return ()
+        matcher = self._matchers.get(exchange.name)
+        if matcher is None or matcher.exchange.bindings is not bindings or matcher.exchange.kind is not exchange.kind:
+            record = ExchangeRecord(exchange.name, exchange.kind, bindings=bindings)
+            matcher = self._matchers[exchange.name] = Matcher(record) if matcher is None else matcher.following(record)
+        return matcher.fitting(key, headers)
+
+    def bound_exchanges(self) -> Iterator[str]:
+        return iter(self._bindings)
+
+    def knows(self, node: NodeId) -> bool:
+        return node in self._copies
+
+    def has_facts_of(self, node: NodeId) -> bool:
+        return node in self._copies and bool(self._copies[node].facts)
+
+    # -- this node's facts -------------------------------------------------------------------------------------------
+
+    def set_queue(self, queue: str, home: Home | None) -> None:
+        self._set((FactKind.QUEUE, queue, ""), "" if home is None else f"{home.born} {home.declared.label}")
+
+    def set_binding(self, queue: str, text: str, *, is_bound: bool) -> None:
+        self._set((FactKind.BINDING, queue, text), "1" if is_bound else "")
+
+    def set_consumers(self, queue: str, count: int, *, is_exclusive: bool) -> None:
+        self._set((FactKind.CONSUMERS, queue, ""), "" if not count else _EXCLUSIVE if is_exclusive else str(count))
+
+    def _set(self, key: Key, value: str) -> None:
+        if self._apply(self.me, self.own, key, value):
+            self.version += 1
+            self._on_own(key)
+
+    # -- other nodes' facts ------------------------------------------------------------------------------------------
+
+    def merge(
+        self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
+    ) -> bool:
+        """Update the local copy of another node's directory entries. `facts` holds all its entries if `since` is None,
+        and otherwise the changes after version `since`.
+
+        Return False, and merge nothing, if earlier changes are missing. Updates may be duplicated or reordered. Each
+        fact carries its whole value, so an update that begins before the known version is harmless, and one that ends
+        before it is ignored.
+        """
+        copy = self._copies.get(node)
+        if since is not None and (copy is None or copy.incarnation != incarnation or copy.version < since):
+            return False
+        if copy is not None and copy.incarnation == incarnation and copy.version > version:
+            return True
+        copy = self._copies.setdefault(node, _Copy(incarnation))
+        copy.incarnation, copy.version = incarnation, version
+        self._change(node, copy, dict(facts) if since is not None else dict.fromkeys(copy.facts, "") | dict(facts))
+        return True
+
+    def forget(self, node: NodeId) -> None:
+        if (copy := self._copies.pop(node, None)) is not None:
+            self._change(node, copy, dict.fromkeys(copy.facts, ""))
+
+    def _change(self, node: NodeId, copy: _Copy, changes: dict[Key, str]) -> None:
+        changed = {key[1]: None for key, value in changes.items() if self._apply(node, copy.facts, key, value)}
+        for queue in changed:
+            self._on_others(queue)
+
+    def _apply(self, node: NodeId, facts: dict[Key, str], key: Key, value: str) -> bool:
+        if facts.get(key, "") == value:
+            return False
+        if value:
+            facts[key] = value
+        else:
+            del facts[key]
+        kind, queue, detail = key
+        if kind == FactKind.CONSUMERS:
+            _put(self._consumers, queue, node, value or None)
+            return True
+        self.routes_version += 1
+        if kind == FactKind.QUEUE:
+            born, _, label = value.partition(" ")
+            _put(
+                self._homes,
+                queue,
+                node,
+                Home(node, int(born), from_label(label) or Declaration(local_name(queue))) if value else None,
+            )
+        elif kind == FactKind.BINDING:
+            self._bind(node, queue, detail, is_bound=bool(value))
+        return True
+
+    def _bind(self, node: NodeId, queue: str, text: str, *, is_bound: bool) -> None:
+        exchange, key, listed, any_of, label = json.loads(text)
+        headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
+        binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
+        before = self._bindings.get(exchange) or Bindings()
+        self._bindings[exchange] = before.changed(added=[binding]) if is_bound else before.changed(removed=[binding])
+        if not self._bindings[exchange]:
+            del self._bindings[exchange]
+            self._matchers.pop(exchange, None)
+
+
+def _put(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
+    if value is not None:
+        index.setdefault(queue, {})[node] = value
+    elif index[queue].pop(node) is not None and not index[queue]:
+        del index[queue]

@@ -1,0 +1,217 @@
+"""The client context: the one way in which a protocol front end calls the broker for a client.
+
+Every call is authorized, charged to a quota, counted and audited as the same call over gRPC would be.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from copy import copy
+from typing import Any, Self, TypeVar
+
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
+from raftmq.common.ids import GroupId
+from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
+from raftmq.errors import (
+    DeadlineExceeded,
+    NotEnoughReplicas,
+    NotLeader,
+    PermissionDenied,
+    RaftmqError,
+    Unavailable,
+    UnknownQueueGroup,
+)
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
+from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
+from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.privileged_calls import Grant
+
+T = TypeVar("T")
+CALL_MS = 15_000
+"""The timeout of a call for which the client's request gives none."""
+RETRY_PAUSE_S = 0.1
+RETRY_MIN_S = 1.0
+"""A call is not retried with less time left: the client would get a timeout instead of the real error."""
+
+
+def should_retry(method: Rpc[Any, Any], error: RaftmqError) -> bool:
+    """Return whether a front end retries a call after `error`.
+
+    Errors that a failover causes are retried, because AMQP and SQS clients know nothing of leaders. Back-pressure is
+    passed on at once: a full queue or disk, an overloaded node, or too few in-sync replicas for a write.
+    """
+    if method is rpc_methods.PRODUCE and isinstance(error, NotEnoughReplicas):
+        return False
+    return isinstance(error, Unavailable | NotLeader | DeadlineExceeded)
+
+
+class ClientContext:
+    """A client's address and principal, and its calls into the broker. Each protocol's session extends this class.
+
+    `counts` holds the node's request metrics. `leaders` is needed only for calls that name a `group`.
+    """
+
+    has_quota = True
+    """Whether calls are charged to a quota. Background work is not."""
+    activity: ClientActivity | None = None
+    """The activity of the client's connection, in which its calls are recorded."""
+    _grant: Grant | None = None
+    _elevated_from = NODE
+
+    def __init__(
+        self,
+        calls: CallDispatcher,
+        counts: CallCounts,
+        host: str = "",
+        caller: Caller = ANONYMOUS,
+        leaders: LeaderWatch | None = None,
+    ) -> None:
+        self.calls = calls
+        self.counts = counts
+        self.host = host
+        """The client's IP address."""
+        self.caller = caller
+        self._leaders = leaders
+
+    # -- authorization -----------------------------------------------------------------------------------------------
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the client may do anything besides authenticating."""
+        return self.calls.admits(self.caller)
+
+    def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
+        """Raise the RaftmqError with which the broker would deny this call, without making the call."""
+        try:
+            self.calls.check(method.name, request, self.caller)
+        except UnknownQueueGroup:
+            self._deny_hidden_group(request)
+            raise
+
+    def may(self, method: Rpc[RequestT, Any], request: RequestT) -> bool:
+        """Return whether the client is allowed to make this call."""
+        try:
+            self.authorize(method, request)
+        except RaftmqError:
+            return False
+        return True
+
+    def _deny_hidden_group(self, request: Any) -> None:
+        """Raise PermissionDenied if the client may see the request's topic, but not the built-in queue group that AMQP
+        or SQS consumers use on it.
+
+        The broker reports such a group as missing. Its name is no secret, and clients would conclude that the queue
+        does not exist.
+        """
+        group = getattr(request, "group", "")
+        if (
+            group in PROTOCOL_GROUPS
+            and not self.sees(Resource.GROUP, group)
+            and self.sees(Resource.TOPIC, request.topic)
+        ):
+            raise PermissionDenied(f"{self.caller} has no permission on group {group!r}", field="group")
+
+    def sees(self, resource: Resource, name: str) -> bool:
+        """Return whether the client may know that this resource exists."""
+        return self.calls.sees(self.caller)(resource, name)
+
+    def elevated(self, grant: Grant) -> Self:
+        """Return a copy of this context that calls the broker methods listed in `grant` with the node's permissions
+        instead of the client's, and without a quota.
+
+        Administrative calls are still audited under the client's name, if there is a client.
+        """
+        elevated = copy(self)
+        elevated.caller, elevated.has_quota, elevated._grant = NODE, False, grant
+        if self.caller.name:
+            elevated._elevated_from = self.caller
+        return elevated
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    @property
+    def quota_principal(self) -> str:
+        """The name under which quotas are charged: the user's, or else the client's address."""
+        return self.caller.name or client_at(self.host)
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether the node is shutting down and waits for this client's calls to finish. Failed calls are then not
+        retried."""
+        return False
+
+    async def call(
+        self,
+        method: Rpc[RequestT, ResponseT],
+        request: RequestT,
+        within_ms: int = CALL_MS,
+        *,
+        group: GroupId | None = None,
+        patient: bool = True,
+        retry: bool = False,
+    ) -> ResponseT:
+        """Call the broker, and return its response or raise its RaftmqError.
+
+        A client that exceeds its quota is delayed, because it would treat an error as a lost message.
+
+        `group` is the Raft group whose leader responds: the call fails soon after a leader that hangs is replaced.
+        With `patient` false, the call does not wait for an election. With `retry`, it is repeated for up to `within_ms`
+        after the errors that ``should_retry`` accepts, and is counted and audited once.
+        """
+        name, quotas = method.name, self.calls.quotas
+        assert self._grant is None or name in self._grant.methods, f"the grant does not cover {name}"
+        context = CallContext.starting(max(within_ms, 1), self.caller, wait_for_leader=patient)
+        principal = self.quota_principal if quotas.active and self.has_quota else None
+        if principal is not None:
+            await quotas.until_admitted(principal, name, request.ByteSize())
+        call = self._retry(method, request, context, group) if retry else self._attempt(name, request, context, group)
+        activity = self.activity
+        source = None if activity is None else activity.begin(request)
+        try:
+            response: ResponseT = await self.audited(method, request, call)
+            if activity is not None:
+                activity.responded(source, response)
+        except RaftmqError as error:
+            self.counts.add(name, error.reason)
+            if isinstance(error, UnknownQueueGroup):
+                self._deny_hidden_group(request)
+            raise
+        finally:
+            if activity is not None:
+                activity.end(source)
+        self.counts.add(name, "OK")
+        if principal is not None:
+            quotas.answered(principal, name, response.ByteSize())
+            await quotas.wait_for_quota(principal, name)
+        return response
+
+    def audited(self, method: Rpc[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
+        """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""
+        authorizer = self.calls.authorizer
+        if authorizer is None or method.name not in authorizer.administrative:
+            return operation
+        caller = self.caller if self._grant is None else self._elevated_from
+        return authorizer.noted(method.name, request, caller, operation)
+
+    def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
+        call = self.calls.call(name, request, context)
+        if group is None:
+            return call
+        assert self._leaders is not None, "a context whose calls name a group watches the leaders"
+        return self._leaders.unless_replaced(group, call)
+
+    async def _retry(self, method: Rpc[Any, Any], request: Any, context: CallContext, group: GroupId | None) -> Any:
+        while True:
+            try:
+                return await self._attempt(method.name, request, context.narrowed(CALL_MS), group)
+            except RaftmqError as error:
+                if not should_retry(method, error) or self.is_closing or context.remaining_ms < RETRY_MIN_S * 1000:
+                    raise
+            await asyncio.sleep(RETRY_PAUSE_S)

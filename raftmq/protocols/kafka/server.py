@@ -1,0 +1,157 @@
+"""Assembles the Kafka front end: the handler of each API, SASL and the server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from raftmq.common.aligned_timers import next_turn
+from raftmq.common.ids import NodeId
+from raftmq.config import NodeConfig
+from raftmq.node.broker import CallDispatcher
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.kafka.acl_admin import AclHandlers
+from raftmq.protocols.kafka.admin import AdminHandlers
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
+from raftmq.protocols.kafka.configs import ConfigHandlers
+from raftmq.protocols.kafka.connection import KafkaServer
+from raftmq.protocols.kafka.consumer_protocol import MemberHandlers
+from raftmq.protocols.kafka.fetches import FetchHandler
+from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
+from raftmq.protocols.kafka.group_admin import GroupToolHandlers
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
+from raftmq.protocols.kafka.offsets import OffsetHandlers
+from raftmq.protocols.kafka.produce_handlers import RecordHandlers
+from raftmq.protocols.kafka.quota_admin import QuotaHandlers
+from raftmq.protocols.kafka.reassignments import ReassignmentHandlers
+from raftmq.protocols.kafka.request_handler import Handler
+from raftmq.protocols.kafka.sasl import SaslHandlers
+from raftmq.protocols.kafka.scram_admin import ScramHandlers
+from raftmq.protocols.kafka.session import Address
+from raftmq.protocols.kafka.topics import TopicHandlers, default_policy
+from raftmq.protocols.kafka.transaction_admin import TransactionToolHandlers
+from raftmq.protocols.kafka.transactions import TransactionHandlers
+
+SWEEP_EVERY_S = 10.0
+
+
+class KafkaHandlers:
+    """The table of all request handlers. `address_of` returns a node's Kafka address, if it has one."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        view: MetadataView,
+        coordinator: Coordinator,
+        address_of: Callable[[NodeId], Address | None],
+        sasl: SaslHandlers,
+    ) -> None:
+        records = RecordHandlers(view)
+        topics = TopicHandlers(address_of, default_policy(config.cluster), creates=config.cluster.kafka_create_topics)
+        admin, configs = AdminHandlers(config, address_of), ConfigHandlers(config, address_of)
+        coordinators = GroupCoordinators(view, coordinator)
+        transactions, transaction_tools = TransactionHandlers(), TransactionToolHandlers(view)
+        self._groups = groups = GroupHandlers(coordinators)
+        self._members = members = MemberHandlers(coordinators)
+        offsets, tools = OffsetHandlers(coordinators, groups), GroupToolHandlers(coordinators, groups, members)
+        acls, quotas, users = AclHandlers(view), QuotaHandlers(view), ScramHandlers(view)
+        moves = ReassignmentHandlers(view)
+        self.table: Mapping[ApiKey, Handler] = {
+            ApiKey.PRODUCE: records.produce,
+            ApiKey.FETCH: FetchHandler(view).fetch,
+            ApiKey.LIST_OFFSETS: records.list_offsets,
+            ApiKey.OFFSET_FOR_LEADER_EPOCH: records.offset_for_leader_epoch,
+            ApiKey.INIT_PRODUCER_ID: transactions.init_producer_id,
+            ApiKey.ADD_PARTITIONS_TO_TXN: transactions.add_partitions_to_txn,
+            ApiKey.ADD_OFFSETS_TO_TXN: transactions.add_offsets_to_txn,
+            ApiKey.TXN_OFFSET_COMMIT: offsets.txn_offset_commit,
+            ApiKey.END_TXN: transactions.end_txn,
+            ApiKey.DESCRIBE_PRODUCERS: transaction_tools.describe_producers,
+            ApiKey.LIST_TRANSACTIONS: transaction_tools.list_transactions,
+            ApiKey.DESCRIBE_TRANSACTIONS: transaction_tools.describe_transactions,
+            ApiKey.WRITE_TXN_MARKERS: transaction_tools.write_txn_markers,
+            ApiKey.SASL_HANDSHAKE: sasl.sasl_handshake,
+            ApiKey.SASL_AUTHENTICATE: sasl.sasl_authenticate,
+            ApiKey.METADATA: topics.metadata,
+            ApiKey.CREATE_TOPICS: topics.create_topics,
+            ApiKey.DELETE_TOPICS: topics.delete_topics,
+            ApiKey.CREATE_PARTITIONS: topics.create_partitions,
+            ApiKey.DELETE_RECORDS: admin.delete_records,
+            ApiKey.DESCRIBE_LOG_DIRS: admin.describe_log_dirs,
+            ApiKey.DESCRIBE_CLUSTER: admin.describe_cluster,
+            ApiKey.DESCRIBE_CONFIGS: configs.describe_configs,
+            ApiKey.ALTER_CONFIGS: configs.alter_configs,
+            ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.incremental_alter_configs,
+            ApiKey.DESCRIBE_ACLS: acls.describe_acls,
+            ApiKey.CREATE_ACLS: acls.create_acls,
+            ApiKey.DELETE_ACLS: acls.delete_acls,
+            ApiKey.DESCRIBE_CLIENT_QUOTAS: quotas.describe_client_quotas,
+            ApiKey.ALTER_CLIENT_QUOTAS: quotas.alter_client_quotas,
+            ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: users.describe_user_scram_credentials,
+            ApiKey.ALTER_USER_SCRAM_CREDENTIALS: users.alter_user_scram_credentials,
+            ApiKey.ALTER_PARTITION_REASSIGNMENTS: moves.alter_partition_reassignments,
+            ApiKey.LIST_PARTITION_REASSIGNMENTS: moves.list_partition_reassignments,
+            ApiKey.FIND_COORDINATOR: FindCoordinatorHandler(view, address_of).find_coordinator,
+            ApiKey.JOIN_GROUP: groups.join_group,
+            ApiKey.SYNC_GROUP: groups.sync_group,
+            ApiKey.HEARTBEAT: groups.heartbeat,
+            ApiKey.LEAVE_GROUP: groups.leave_group,
+            ApiKey.OFFSET_DELETE: admin.offset_delete,
+            ApiKey.OFFSET_COMMIT: offsets.offset_commit,
+            ApiKey.OFFSET_FETCH: offsets.offset_fetch,
+            ApiKey.CONSUMER_GROUP_HEARTBEAT: members.heartbeat,
+            ApiKey.CONSUMER_GROUP_DESCRIBE: tools.consumer_group_describe,
+            ApiKey.LIST_GROUPS: tools.list_groups,
+            ApiKey.DESCRIBE_GROUPS: tools.describe_groups,
+            ApiKey.DELETE_GROUPS: tools.delete_groups,
+        }
+
+    async def run(self) -> None:
+        """Expire the members of consumer groups periodically, until cancelled."""
+        while True:
+            await next_turn(SWEEP_EVERY_S)
+            self._groups.load_groups()
+            self._members.forget_silent()
+
+    def close(self) -> None:
+        self._groups.close()
+
+
+class KafkaFrontEnd(KafkaServer):
+    """The Kafka server of a node, with all handlers. `address_of` returns a node's Kafka address, if it has one."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        view: MetadataView,
+        calls: CallDispatcher,
+        counts: CallCounts,
+        *,
+        coordinator: Coordinator,
+        address_of: Callable[[NodeId], Address | None],
+        connections_max: int,
+    ) -> None:
+        sasl = SaslHandlers(view, calls.authenticator)
+        self._handlers = KafkaHandlers(config, view, coordinator, address_of, sasl)
+        self._upkeep: asyncio.Task[None] | None = None
+        super().__init__(
+            calls,
+            self._handlers.table,
+            max_request_bytes=config.cluster.limits.kafka_request_bytes,
+            connections_max=connections_max,
+            budget=calls.budget,
+            counts=counts,
+            check=sasl.check,
+        )
+
+    def start(self) -> None:
+        self._upkeep = asyncio.create_task(self._handlers.run(), name="kafka-groups")
+
+    async def close(self, grace_s: float) -> None:
+        await super().close(grace_s)
+        if self._upkeep is not None:
+            self._upkeep.cancel()
+        self._handlers.close()

@@ -1,0 +1,206 @@
+"""The HTTP server for SQS: aiohttp's low-level server, with limits on time and memory.
+
+A connection carries one request at a time, so the connection limit also limits the long polls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from raftmq.common.auth.principals import ANONYMOUS
+from raftmq.errors import Overloaded
+from raftmq.protocols.connection_stats import TransportActivity
+from raftmq.protocols.listener import ConnectionRegistry, peer_of
+from raftmq.protocols.sqs.errors import SqsError
+from raftmq.protocols.sqs.shared_state import SqsContext
+
+IDLE_S = 120.0
+"""The keep-alive timeout, which also applies to the headers of a request."""
+BODY_S = 30.0
+"""The time that a client has to send a request body, or to read a large response."""
+HEADER_BYTES_MAX = 8 * 1024
+HEADERS_MAX = 64
+BODY_BYTES_MAX = 5 * 1024 * 1024
+"""A message of 1 MiB takes up to three times that in JSON, and four times in a form."""
+SMALL_BYTES = 64 * 1024
+"""Requests and responses up to this size are not charged to the memory budget."""
+
+_silent_log = logging.Logger("sqs", logging.CRITICAL + 1)
+"""A logger that discards everything. aiohttp logs each malformed request, and any client could send millions."""
+
+Handler = Callable[[web.BaseRequest, "Connection"], Awaitable[web.Response]]
+
+
+class Connection(web.RequestHandler):
+    """One HTTP connection, which accounts for the memory of its large requests and responses."""
+
+    def __init__(self, http: HttpServer) -> None:
+        super().__init__(
+            http.server,
+            loop=asyncio.get_running_loop(),
+            keepalive_timeout=IDLE_S,
+            logger=_silent_log,
+            access_log=_silent_log,
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+            max_headers=HEADERS_MAX,
+            read_bufsize=SMALL_BYTES,
+            auto_decompress=False,
+        )
+        self._registry = http.connections
+        self._context = http.context
+        self._held = 0
+        self.host = ""
+        """The client's address."""
+        self.certified = ANONYMOUS
+        """The principal of the client's certificate."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        peer = peer_of(transport)
+        self.host, self.certified = peer.host, peer.caller
+        self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
+        if self._registry.admit(self, peer.host):
+            self._registry.mark_idle(self)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._registry.discard(self)
+        super().connection_lost(exc)
+
+    def abort(self) -> None:
+        """Close the connection without waiting for a client that is not reading."""
+        if self.transport is not None:
+            self.transport.abort()
+
+    # -- memory ------------------------------------------------------------------------------------------------------
+
+    def _hold(self, size: int) -> None:
+        """Charge `size` more bytes to the memory budget, until ``release_memory``."""
+        self._held += size
+        self._context.bytes_in_flight += size
+        self._context.calls.budget.take(size)
+
+    def release_memory(self) -> None:
+        if size := self._held:
+            self._held = 0
+            self._context.bytes_in_flight -= size
+            self._context.calls.budget.give(size)
+
+    async def read(self, request: web.BaseRequest) -> bytes:
+        """Read the request body, or raise SqsError or RaftmqError.
+
+        Memory is charged as bytes arrive, so merely announcing a large body costs other clients nothing.
+        """
+        content = request.content
+        if (request.content_length or 0) > BODY_BYTES_MAX:
+            raise _too_large()
+        try:
+            if content.is_eof() and content.total_bytes <= SMALL_BYTES:
+                return content.read_nowait()
+            is_waiting = request.headers.get("Expect", "").lower() == "100-continue"
+            if is_waiting and self.transport is not None and not self.transport.is_closing():
+                self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            return await self._read_slowly(request)
+        except TimeoutError:
+            raise SqsError("RequestTimeout", f"The request body was not received within {BODY_S:.0f} s.", 408) from None
+        except (HttpProcessingError, web.RequestPayloadError):
+            raise SqsError(
+                "MalformedInput", "The request body does not match the length or encoding in its headers."
+            ) from None
+
+    async def _read_slowly(self, request: web.BaseRequest) -> bytes:
+        data = bytearray()
+        async with asyncio.timeout(BODY_S):
+            async for chunk in request.content.iter_any():
+                data += chunk
+                if len(data) > BODY_BYTES_MAX:
+                    raise _too_large()
+                if len(data) > SMALL_BYTES:
+                    self.require_memory(len(chunk))
+                    self._hold(len(data) - self._held)
+        return bytes(data)
+
+    def require_memory(self, size: int) -> None:
+        """Raise RaftmqError if there is no memory for `size` more bytes.
+
+        A request always fits if no other one holds any.
+        """
+        context = self._context
+        if context.bytes_in_flight > self._held:
+            if context.bytes_in_flight + size > context.config.limits.produce_memory_bytes:
+                raise Overloaded("this node has reached its memory limit for large requests and responses")
+            context.calls.budget.check(size)
+
+    async def write(self, request: web.BaseRequest, response: web.Response) -> None:
+        """Send a large response. It is charged to the memory budget until the client has read it, within `BODY_S`."""
+        self._hold(response.content_length or 0)
+        try:
+            async with asyncio.timeout(BODY_S):
+                await response.prepare(request)
+                await response.write_eof()
+        except (TimeoutError, ConnectionError):
+            self.abort()
+
+
+def _too_large() -> SqsError:
+    return SqsError("InvalidParameterValue", f"A request must be shorter than {BODY_BYTES_MAX} bytes.", 413)
+
+
+class HttpServer:
+    """Passes each request to `handle`, which must not raise, and which is cancelled when its client disconnects."""
+
+    def __init__(self, context: SqsContext, handle: Handler, connections: ConnectionRegistry[Connection]) -> None:
+        self.context = context
+        self.connections = connections
+        self.server = web.Server(self._serve, handler_cancellation=True)
+        self._handle = handle
+        self._busy: set[Connection] = set()
+        self._changed = asyncio.Event()
+
+    def accept(self) -> Connection:
+        return Connection(self)
+
+    def mark_busy(self, connection: Connection) -> None:
+        """Record that a connection has sent an authenticated request, which protects it from being closed to admit a
+        new connection.
+        """
+        self.connections.mark_busy(connection)
+        self._busy.add(connection)
+
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        connection = request.protocol
+        assert isinstance(connection, Connection)
+        try:
+            await self.context.turnstile.turn()
+            response = await self._handle(request, connection)
+            if self.context.is_closing or not request.content.is_eof():
+                response.force_close()
+            if (response.content_length or 0) > SMALL_BYTES:
+                await connection.write(request, response)
+            return response
+        finally:
+            connection.release_memory()
+            if connection in self._busy:
+                self._busy.remove(connection)
+                self._changed.set()
+                self.connections.mark_idle(connection)
+
+    async def close(self, grace_s: float) -> None:
+        """Finish the requests in flight within `grace_s`, and close all connections."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                while self._busy:
+                    self._changed.clear()
+                    await self._changed.wait()
+        for connection in self.connections:
+            if connection in self._busy:
+                connection.abort()
+            else:
+                connection.force_close()
+        await asyncio.sleep(0)

@@ -1,0 +1,232 @@
+"""SNS Publish and PublishBatch. Each queue whose filter matches gets the request's messages in one Produce call.
+
+A request succeeds when all its copies are stored. If one queue fails, the request fails, although other queues may have
+their copies. Two rules keep a full queue from causing duplicates when the client retries. Queues that can be full are
+served first, and on such a route each queue deduplicates by the MessageId, which is the same in every retry of an SDK.
+
+As for any exchange, the permission to publish is enough, because the user who subscribed a queue was allowed to write
+to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from base64 import b64decode
+from collections.abc import Collection, Sequence
+from hashlib import sha256
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.exchanges import Route
+from raftmq.core.metadata.cross_protocol_queues import limiting_groups
+from raftmq.core.metadata.exchanges import ExchangeRecord
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.exchange_routing import Headers
+from raftmq.node.broker.exchanges import PUBLISH, TOPICS_MAX
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.client_context import CALL_MS
+from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
+from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
+from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
+from raftmq.protocols.sqs.request_parameters import Json
+from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.sns.exchange_mapping import BODY, bad, subscription_label, topic_arn, topic_label
+from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, message_of
+from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
+from raftmq.protocols.sqs.sns.topics import name_at, topic_named
+from raftmq.protocols.sqs.stored_attributes import Label
+from raftmq.settings import QueueSettings
+from raftmq.v1 import exchanges_pb2, types_pb2
+
+BYTES_AT_ONCE = 2 * 1024 * 1024
+"""The maximum size of one request's copies that are in flight together."""
+FILTERED_AT_ONCE = 64 * 1024
+"""Filters run on the event loop up to this product of message bytes and bindings, and in a thread beyond it."""
+
+
+Ways = dict[tuple[str, str], str]
+"""The label of the first binding from an exchange to a queue, by queue and exchange."""
+
+
+@frozen
+class Delivery:
+    """The delivery of one message to one queue."""
+
+    message: Message
+    exchange: str
+    """The exchange that holds the subscription."""
+    is_raw: bool
+
+
+async def publish(session: Session, params: Json) -> Json:
+    if request_parameters.text(params, "PhoneNumber"):
+        raise bad("PhoneNumber: SMS is not supported")
+    topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
+    message = _message(session, topic, params)
+    await _send(session, topic, [message])
+    return message.result
+
+
+async def publish_batch(session: Session, params: Json) -> Json:
+    topic, entries = await _topic(session, name_at(params)), request_parameters.entries(params, "PublishBatch")
+    outcomes: list[Json | SqsError] = []
+    messages = []
+    for entry in entries:
+        try:
+            messages.append(_message(session, topic, entry))
+            outcomes.append(messages[-1].result)
+        except SqsError as sqs_error:
+            if topic_label(topic.label).is_fifo:
+                raise  # later messages would overtake it
+            outcomes.append(SqsError("InvalidParameter", sqs_error.text))
+    if sum(message.size for message in messages) > (bytes_max := topic_label(topic.label).bytes_max):
+        raise SqsError("BatchRequestTooLong", f"The messages of a batch must not exceed {bytes_max} bytes in total.")
+    await _send(session, topic, messages)
+    return request_parameters.results(entries, outcomes)
+
+
+async def _topic(session: Session, name: str) -> ExchangeRecord:
+    """Authorize the publish, and return the topic.
+
+    If it has no subscriptions, first catch up with the controller, in case one was just added.
+    """
+    session.authorize(rpc_methods.PUBLISH, exchanges_pb2.PublishRequest(exchange=name))
+    topic = await topic_named(session, name, fresh=False)
+    return topic if topic.bindings else await topic_named(session, name)
+
+
+def _message(session: Session, topic: ExchangeRecord, params: Json) -> Message:
+    message = message_of(params, topic_label(topic.label), record_mapping.new_id(), time.time_ns())
+    if session.invocation_id:
+        parts = [session.caller.name, session.invocation_id, topic.name, str(params.get("Id", "")), message.text]
+        message.id = record_mapping.as_uuid(sha256("\n".join(parts).encode(errors="replace")).hexdigest()[:32])
+    return message
+
+
+async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
+    context, size = session.context, sum(message.size for message in messages)
+    if context.calls.quotas.active:
+        await context.calls.quotas.until_admitted(session.quota_principal, PUBLISH, size)
+    image = context.cluster.image
+    routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
+    ways = [(message, _ways(route)) for message, (route, _) in zip(messages, routes, strict=True)]
+    transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
+    is_light = sum(message.size * len(its) for message, its in ways) <= FILTERED_AT_ONCE
+    chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
+    if len(chosen) > TOPICS_MAX:
+        raise PreconditionFailed(f"the message would go to {len(chosen)} queues, but the limit is {TOPICS_MAX}")
+    slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
+    limited = {name for name in chosen if _can_be_full(image, name)}
+    deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
+
+    async def deliver(queue: str) -> SqsError | None:
+        async with slots:
+            return await _deliver(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
+
+    for names in (sorted(limited), [name for name in chosen if name not in limited]):
+        for failure in await asyncio.gather(*map(deliver, names)):
+            if failure is not None:
+                raise failure
+    for message, queues in transient:  # they come last, because they cannot deduplicate
+        await context.view.routing.deliver(queues, topic.name, "", [_raw_record(message)], CALL_MS)
+
+
+def _can_be_full(image: MetadataImage, name: str) -> bool:
+    topic = image.topics[name]
+    return topic.settings.depth.holds_back or bool(limiting_groups(image.queue_groups_of(topic.topic_id)))
+
+
+def _raw_record(message: Message) -> types_pb2.Record:
+    """Return the body and the attributes of a message as a record for transient AMQP queues."""
+    headers = [
+        types_pb2.Header(
+            name=name, value=one["StringValue"].encode() if "StringValue" in one else b64decode(one["BinaryValue"])
+        )
+        for name, one in message.attributes.items()
+    ]
+    return types_pb2.Record(value=message.text.encode(), headers=headers)
+
+
+def _queue(image: MetadataImage, name: str) -> Queue:
+    """Return the SQS queue `name` as a destination for SNS messages. A raftmq topic that is not an SQS queue is treated
+    as a standard queue with default attributes.
+    """
+    topic = image.topics[name]
+    return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
+
+
+def _headers(message: Message) -> Headers:
+    """Convert SNS message attributes to headers, on which bound exchanges route. SNS messages have no routing key."""
+    return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
+
+
+def _ways(route: Route) -> Ways:
+    found: Ways = {}
+    for step in route.steps:
+        for binding in step.bindings:
+            if binding.topic:
+                found.setdefault((binding.topic, step.exchange), binding.label)
+    return found
+
+
+def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Delivery]]:
+    """Apply the subscriptions' filter policies to published messages, and return the resulting deliveries by queue name
+    and message id.
+
+    A queue gets a message once, however many routes lead there. This can raise SqsError.
+    """
+    found: dict[str, dict[str, Delivery]] = {}
+    for message, its in ways:
+        for (queue, exchange), label in its.items():
+            wanted, policy = subscription_label(label)
+            if policy is None or policy.accepts(message.by_body if wanted.scope == BODY else message.by_attributes):
+                found.setdefault(queue, {}).setdefault(message.id, Delivery(message, exchange, wanted.is_raw))
+    return found
+
+
+async def _deliver(
+    session: Session, topic: ExchangeRecord, queue: Queue, its: Collection[Delivery], deduplicates: bool
+) -> SqsError | None:
+    """Append messages to one subscribed queue. With `deduplicates`, the queue drops those whose MessageId it has seen.
+
+    Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
+    caller may not be allowed to see.
+    """
+    copies = [_copy(session, topic, queue, delivery) for delivery in its]
+    if deduplicates and session.invocation_id:
+        for copy, delivery in zip(copies, its, strict=True):
+            copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
+    try:
+        await send_message.append(session.elevated(privileged_calls.SNS_DELIVERY), queue, copies)
+    except UnknownTopic:
+        return None
+    except RaftmqError as error:
+        sqs_error = to_sqs_error(error)
+        return SqsError(
+            sqs_error.name, f"{error.reason}: a subscribed queue did not accept the message.", sqs_error.status
+        )
+    return None
+
+
+def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> send_message.OutgoingMessage:
+    message = delivery.message
+    params: Json = {"MessageBody": message.text, "MessageAttributes": message.attributes}
+    if not delivery.is_raw:
+        arn = subscription_arn(session, delivery.exchange, queue.topic.topic_id)
+        url = f"{session.address}/?Action=Unsubscribe&SubscriptionArn={arn}"
+        params = {"MessageBody": message.envelope(topic_arn(session.region, topic.name), url)}
+    params["MessageGroupId"] = message.group
+    if queue.is_fifo:  # another protocol may have bound it to a standard topic
+        params |= {
+            "MessageGroupId": message.group or "sns",
+            "MessageDeduplicationId": message.deduplication_id or message.id,
+        }
+    copy = send_message.outgoing(session, queue, params, ATTRIBUTES_MAX)
+    if message.deduplication_id:
+        # A topic has no storage, so each queue remembers the topic's ids, separately from those of other senders.
+        group = message.group if topic_label(topic.label).deduplicates_in_group else ""
+        copy.deduplication_id = sha256(f"sns {topic.name} {group} {message.deduplication_id}".encode()).hexdigest()
+    return copy

@@ -1,0 +1,144 @@
+"""Compares the resources of a definitions file with a cluster, and creates those that are missing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from enum import Enum
+from typing import Any
+
+from raftmq.common.auth.acl_rules import rule_from_proto
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.settings_schema import Schema, Value
+from raftmq.errors import AlreadyExists, RaftmqError
+from raftmq.node.broker import rpc_methods
+from raftmq.server.definitions.resource_loader import (
+    Identity,
+    Resource,
+    acl_identities,
+    binding_identity,
+    exchange_settings,
+    policy_settings,
+)
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+
+Call = Callable[[rpc_methods.Rpc[Any, Any], Any], Awaitable[Any]]
+"""Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
+Inventory = dict[Identity, Mapping[str, Value]]
+"""The resources of a cluster, with their settings."""
+
+
+class State(Enum):
+    UNCHANGED = "unchanged"
+    MISSING = "missing"
+    CREATED = "created"
+    DIFFERENT = "different"
+    FAILED = "failed"
+
+
+@frozen
+class Result:
+    resource: Resource
+    state: State
+    detail: str = ""
+    """The differences, or the reason for the failure."""
+
+
+async def apply_resources(
+    call: Call, resources: Sequence[Resource], cluster_version: int, *, dry_run: bool = False
+) -> list[Result]:
+    """Create the missing resources, and return a result for each resource.
+
+    One failure does not stop the others, except that a policy is not created without those that precede it in its
+    virtual host. They have a higher priority, and may exempt queues from its limits.
+
+    Raises RaftmqError if the cluster's resources cannot be listed.
+    """
+    inventory = await _inventory(call, resources)
+    results, new_topics = [], set[object]()
+    missing_policies: dict[object, Result] = {}
+    for resource in resources:
+        result = _compare(resource, inventory)
+        kind, name, *_ = resource.identity
+        if result.state is State.MISSING and kind == "policy" and (first := missing_policies.get(name)):
+            result = Result(resource, first.state, f"{first.resource.title} must be created first")
+        elif result.state is State.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
+            result = Result(resource, State.DIFFERENT, conflict)
+        elif result.state is State.MISSING and not dry_run:
+            if kind == "group" and name in new_topics:
+                result = Result(resource, State.CREATED)
+            else:
+                result = await _create(call, resource, cluster_version)
+            if kind == "topic" and result.state is State.CREATED:
+                new_topics.add(name)
+        if kind == "policy" and result.state in (State.FAILED, State.DIFFERENT) and resource.identity not in inventory:
+            missing_policies.setdefault(name, result)
+        results.append(result)
+    return results
+
+
+async def _create(call: Call, resource: Resource, cluster_version: int) -> Result:
+    try:
+        try:
+            await call(resource.method, await asyncio.to_thread(resource.request, cluster_version))
+        except AlreadyExists:
+            # Another node applies the same file, or the node that listed the resources was behind.
+            found = _compare(resource, await _inventory(call, [resource]))
+            return Result(resource, State.UNCHANGED) if found.state is State.MISSING else found
+    except RaftmqError as error:
+        return Result(resource, State.FAILED, str(error))
+    return Result(resource, State.CREATED)
+
+
+def _compare(resource: Resource, inventory: Inventory) -> Result:
+    kind, *parts = resource.identity
+    if kind == "acls":
+        return Result(resource, State.UNCHANGED if all(part in inventory for part in parts) else State.MISSING)
+    if (present := inventory.get(resource.identity)) is None:
+        return Result(resource, State.MISSING)
+    differences = [
+        f"{name} is {present[name]!r}, but the file says {value!r}"
+        for name, value in resource.settings.items()
+        if present[name] != value
+    ]
+    return Result(resource, State.DIFFERENT if differences else State.UNCHANGED, "; ".join(differences))
+
+
+async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
+    """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
+    permissions."""
+    kinds = {resource.identity[0] for resource in resources}
+    if any(resource.conflict for resource in resources):
+        kinds |= {"user", "acls", "group"}
+    found: Inventory = {}
+    if "vhost" in kinds:
+        listed = await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
+        found |= {("vhost", vhost.name): {} for vhost in listed.virtual_hosts}
+    if "policy" in kinds:
+        for policy in (await call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
+            found["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
+    if "user" in kinds:
+        found |= {
+            ("user", user.name): {}
+            for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
+        }
+    if "acls" in kinds:
+        for rule in (await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
+            found |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
+    if "topic" in kinds:
+        for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:
+            layout = {"partitions": len(topic.partitions), "replicas": topic.replication_factor}
+            found["topic", topic.name] = _settings(TOPIC_SETTINGS, topic) | layout
+    if "group" in kinds:
+        for group in (await call(rpc_methods.LIST_GROUPS, queue_pb2.ListGroupsRequest())).groups:
+            found["group", group.topic, group.group] = _settings(QUEUE_GROUP_SETTINGS, group.settings)
+    if kinds & {"exchange", "binding"}:
+        for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
+            found["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            found |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
+    return found
+
+
+def _settings(schema: Schema[Any], message: Any) -> dict[str, Value]:
+    return {setting.name: setting.default for setting in schema} | schema.given(message, strict=False)

@@ -1,0 +1,319 @@
+"""Translates the definitions of one virtual host into an import plan. This module does no I/O.
+
+Queues, exchanges and bindings become exactly what the AMQP listener creates from the same declarations, so applications
+can redeclare them. The plan also has the effects of the policies on each of them, for a cluster that cannot store
+policies. These change only settings, because an added argument would make the application's declaration differ.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
+from typing import Any, TypeVar
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
+from raftmq.core.metadata.applied_policy import AppliedPolicy
+from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policies import PolicySet, index_policies, matching
+from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE, EXCHANGE, decode, effective_arguments
+from raftmq.errors import InvalidArgument
+from raftmq.protocols.amqp import declarations
+from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.field_tables import SHORT_BYTES_MAX
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions, ExportedBinding, QueueOrExchange, VhostObject
+from raftmq.server.definitions.rabbitmq.policies import converted
+
+P = TypeVar("P", bound=VhostObject)
+
+TEMPORARY = "they are temporary, so applications declare them when they connect"
+NOT_NEEDED = "these RabbitMQ storage options are not needed: raftmq replicates all durable queues on disk"
+UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
+NO_EQUAL = "raftmq has no equivalent"
+LOOSE = "their source or destination was skipped, or is not in the file"
+_NO_ALTERNATE = "the alternate exchange is not imported, or would form a cycle"
+_DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
+_OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
+_VOID = "undefined"
+"""How RabbitMQ exports a header of a binding that has no value."""
+
+
+class Remarks(dict[tuple[str, str], dict[str, None]]):
+    """Collects object names for the import report, grouped by object type and remark."""
+
+    def add(self, what: str, why: str, *names: str) -> None:
+        if names:
+            self.setdefault((what, why), {}).update(dict.fromkeys(names))
+
+
+@frozen
+class Queue:
+    """A queue to import, with and without the effects of its policies."""
+
+    declared: Declaration
+    governed: Declaration
+    """The declaration, including the arguments that policies add."""
+    vhost: VirtualHost = DEFAULT_VHOST
+
+    @property
+    def unused_ms(self) -> int:
+        return int(self.governed.arguments.get("x-expires", 0))
+
+    @property
+    def by_policy(self) -> dict[str, Any]:
+        """The queue group settings that RabbitMQ policies override."""
+        own = asdict(group_settings(self.declared, self.vhost))
+        governed = asdict(group_settings(self.governed, self.vhost))
+        return {name: value for name, value in governed.items() if value != own[name]}
+
+
+@frozen
+class Exchange:
+    """An exchange to import."""
+
+    declared: Declaration
+    alternate: str = ""
+    """The alternate exchange, which precedes this one in the plan."""
+
+
+@dataclass
+class Plan:
+    """The queues, exchanges and bindings to import, keyed by their names in raftmq."""
+
+    vhost: VirtualHost = DEFAULT_VHOST
+    """The virtual host of the cluster in which they are created."""
+    queues: dict[str, Queue] = field(default_factory=dict)
+    exchanges: dict[str, Exchange] = field(default_factory=dict)
+    bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
+    """The exported bindings, keyed by their exchange and their form in raftmq."""
+    left_out: Remarks = field(default_factory=Remarks)
+    changed: Remarks = field(default_factory=Remarks)
+    """The objects that are imported, but may behave differently in raftmq."""
+    policies: list[PolicySet] = field(default_factory=list)
+    """The policies, in the order in which they must be stored."""
+
+    @cached_property
+    def _image(self) -> MetadataImage:
+        return MetadataImage(ranked_policies=index_policies(self.policies))
+
+    def policy_of(self, name: str, kind: str) -> AppliedPolicy | None:
+        """Return the plan's policies that apply to an exchange, or to a queue of the type `kind`."""
+        return matching(self._image, self.vhost.prefix, name, kind)
+
+    def leave_policies_to_cluster(self) -> None:
+        """Remove the effects of the policies from the queues and exchanges, because the cluster applies them."""
+        self.queues = {key: replace(queue, governed=queue.declared) for key, queue in self.queues.items()}
+        self.left_out.pop(("keys of policies", _NO_ALTERNATE), None)
+        for key, exchange in self.exchanges.items():
+            if ALTERNATE_EXCHANGE not in exchange.declared.arguments:
+                self.exchanges[key] = replace(exchange, alternate="")
+
+
+def plan_of(definitions: Definitions, vhost: str, into: VirtualHost | None = None) -> Plan:
+    """Plan the import of the file's virtual host `vhost`, by default into the virtual host of the same name."""
+    return _Planner(definitions, vhost, into or VirtualHost(vhost)).plan()
+
+
+def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> list[Plan]:
+    """Plan the import of several virtual hosts. `vhosts` maps their names in the file to those of the cluster."""
+    parts = defaultdict[str | None, list[tuple[str, VhostObject]]](list)
+    for kind in _OF_VHOST:
+        for thing in getattr(definitions, kind):
+            parts[thing.vhost].append((kind, thing))
+    plans, default = [], default_destination(vhosts)
+    for name, into in vhosts.items():
+        own = [*parts[name], *(parts[None] if into == default else ())]
+        lists: dict[str, Any] = {kind: [thing for its_kind, thing in own if its_kind == kind] for kind in _OF_VHOST}
+        plans.append(plan_of(Definitions.model_construct(**lists), name, into))
+    return plans
+
+
+def default_destination(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
+    """Return the virtual host for the objects that name none, as in the export of a single virtual host."""
+    return vhosts.get("/") or next(iter(vhosts.values()))
+
+
+class _Planner:
+    def __init__(self, definitions: Definitions, vhost: str, into: VirtualHost) -> None:
+        self._definitions = definitions
+        self._vhost = vhost
+        self._key = into.broker_name
+        self._plan = Plan(into)
+        self._leave_out = self._plan.left_out.add
+        self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
+        """All exchanges that the plan may need."""
+
+    def _here(self, things: Iterable[P]) -> list[P]:
+        return [thing for thing in things if thing.vhost in (None, self._vhost)]
+
+    def plan(self) -> Plan:
+        definitions = self._definitions
+        for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
+            found = converted(self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator)
+            self._plan.policies += found
+        for queue in self._here(definitions.queues):
+            self._queue(queue)
+        for exchange in self._here(definitions.exchanges):
+            self._exchange(exchange)
+        for key, declared in self._exchanges.items():
+            if local_name(key) not in BUILT_IN or self._alternate(declared):
+                self._place(key)
+        for bound in self._here(definitions.bindings):
+            self._binding(bound)
+        self._others()
+        return self._plan
+
+    def _others(self) -> None:
+        definitions, leave_out = self._definitions, self._leave_out
+        for parameter in self._here(definitions.parameters):
+            why = (
+                "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
+                if parameter.component == "shovel"
+                else NO_EQUAL
+            )
+            leave_out(f"{parameter.component} parameters", why, parameter.name)
+
+    def _is_new(self, thing: QueueOrExchange, what: str, known: Mapping[str, object]) -> bool:
+        if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
+            self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", thing.name)
+        elif thing.name.startswith("amq."):
+            self._leave_out(what, "names that begin with amq. are reserved", thing.name)
+        elif self._key(thing.name) in known:
+            self._leave_out(what, "another entry in the file maps to the same name in raftmq", thing.name)
+        else:
+            return True
+        return False
+
+    # -- queues ------------------------------------------------------------------------------------------------------
+
+    def _queue(self, queue: QueueOrExchange) -> None:
+        kind = queue.arguments.get("x-queue-type")
+        kind = kind if kind not in (None, _VOID) else queue.type or "classic"
+        if not queue.durable or queue.auto_delete:
+            self._leave_out("queues", TEMPORARY, queue.name)
+        elif kind == "stream":
+            self._leave_out(
+                "streams", "raftmq uses topics instead of streams: create them with 'raftmq topic create'", queue.name
+            )
+        elif kind not in ("classic", "quorum"):
+            self._leave_out("queues", f"the queue type {kind} is not supported", queue.name)
+        elif self._is_new(queue, "queues", self._plan.queues):
+            arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
+            if kind == "quorum" or queue.arguments.get("x-queue-type") == kind:
+                arguments["x-queue-type"] = kind
+            declared = self._declared(queue.name, self._supported(arguments, queue.name))
+            governed = declared.arguments
+            if (policy := self._plan.policy_of(queue.name, kind)) is not None:
+                governed = effective_arguments(governed, decode(policy.definition))
+                if _DEAD_EXCHANGE not in governed:
+                    governed.pop(_DEAD_KEY, None)
+            planned = Queue(declared, replace(declared, arguments=governed), self._plan.vhost)
+            self._plan.queues[self._key(queue.name)] = planned
+
+    def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
+        usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
+        if len(usable) < len(arguments):
+            self._leave_out("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
+        return declarations.declared_queue(name, True, False, False, usable)
+
+    def _supported(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
+        """Return the queue arguments that the AMQP listener supports, and list the others in the import report."""
+        found = {}
+        for name, value in arguments.items():
+            value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
+            shown = f"{name}={value!r} of {queue}"
+            try:
+                taken = declarations.declared_queue(queue, True, False, False, {_DEAD_EXCHANGE: "", name: value})
+            except AmqpError:
+                self._leave_out("arguments", UNKNOWN, shown)
+                continue
+            if name in taken.arguments:
+                found[name] = value
+            else:
+                self._leave_out("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
+        return found
+
+    # -- exchanges ---------------------------------------------------------------------------------------------------
+
+    def _exchange(self, exchange: QueueOrExchange) -> None:
+        if exchange.name in BUILT_IN or not exchange.name:
+            return
+        if not exchange.durable:
+            self._leave_out("exchanges", TEMPORARY, exchange.name)
+        elif self._is_new(exchange, "exchanges", self._exchanges):
+            arguments = {
+                name: value
+                for name, value in exchange.arguments.items()
+                if _is_supported_exchange_argument(name, value)
+            }
+            try:
+                self._exchanges[self._key(exchange.name)] = declarations.declared_exchange(
+                    exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
+                )
+            except AmqpError as error:
+                self._leave_out("exchanges", str(error).partition(" - ")[2], exchange.name)
+                return
+            for name, value in exchange.arguments.items():
+                if name not in arguments:
+                    self._leave_out("arguments", NO_EQUAL, f"{name}={value!r} of {exchange.name}")
+
+    def _alternate(self, exchange: Declaration) -> str:
+        """Return the alternate exchange that the exchange's arguments or its policy name."""
+        policy = self._plan.policy_of(exchange.name, EXCHANGE)
+        given = {} if policy is None else decode(policy.definition)
+        return self._key(str(exchange.arguments.get(ALTERNATE_EXCHANGE, given.get(ALTERNATE_EXCHANGE, ""))))
+
+    def _place(self, key: str) -> None:
+        """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
+        planned, chain = self._plan.exchanges, {}
+        while key in self._exchanges and key not in planned and key not in chain:
+            chain[key] = self._alternate(self._exchanges[key])
+            key = chain[key]
+        for key, alternate in reversed(chain.items()):
+            exchange = Exchange(self._exchanges[key])
+            if alternate in planned:
+                exchange = replace(exchange, alternate=alternate)
+            elif alternate not in ("", key) and ALTERNATE_EXCHANGE not in exchange.declared.arguments:
+                # If the alternate were an argument, the AMQP listener would find it in the label later.
+                self._leave_out(
+                    "keys of policies", _NO_ALTERNATE, f"{ALTERNATE_EXCHANGE}={alternate} for {exchange.declared.name}"
+                )
+            planned[key] = exchange
+
+    # -- bindings ----------------------------------------------------------------------------------------------------
+
+    def _binding(self, bound: ExportedBinding) -> None:
+        source, to = self._key(bound.source), self._key(bound.destination)
+        if not source:
+            return  # every queue is bound to the default exchange
+        to_queue = bound.destination_type == "queue"
+        if source not in self._exchanges or to not in (self._plan.queues if to_queue else self._exchanges):
+            self._leave_out("bindings", LOOSE, str(bound))
+            return
+        kind = self._exchanges[source].kind
+        arguments = {name: None if value == _VOID else value for name, value in bound.arguments.items()}
+        topic, exchange = (to, "") if to_queue else ("", to)
+        try:
+            binding = declarations.binding_of(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
+            check_binding(ExchangeRecord(source, kind), binding)
+        except (AmqpError, InvalidArgument, OverflowError) as error:
+            self._leave_out("bindings", str(error), str(bound))
+            return
+        if arguments != bound.arguments:
+            why = f'"{_VOID}" matches any value, because RabbitMQ exports a header without a value that way'
+            self._plan.changed.add("bindings", why, str(bound))
+        self._place(source)
+        self._place(exchange)
+        self._plan.bindings[source, binding] = bound
+
+
+def _is_supported_exchange_argument(name: str, value: Any) -> bool:
+    """Return whether the AMQP listener supports this exchange argument."""
+    try:
+        return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)
+    except AmqpError:
+        return False

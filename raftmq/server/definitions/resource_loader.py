@@ -1,0 +1,214 @@
+"""Turns a definitions file into resources, in the order in which they can be created."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import asdict, field
+from functools import partial
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+from raftmq.common.auth.acl_rules import Rule, names, rule_from_proto, rule_to_proto
+from raftmq.common.auth.scram import make_verifiers
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.settings_schema import Value
+from raftmq.config.default_paths import ConfigError
+from raftmq.core.metadata import users
+from raftmq.core.metadata.validation import check_name
+from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc_methods
+from raftmq.protocols.amqp import declarations
+from raftmq.protocols.amqp.declarations import own_name
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.server.definitions.file_schema import (
+    AclDefinition,
+    BindingDefinition,
+    ExchangeDefinition,
+    QueueDefinition,
+    TopicDefinition,
+    UserDefinition,
+    read_definitions,
+)
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+
+Identity = tuple[object, ...]
+"""Identifies a resource in a cluster. The first item is its kind."""
+
+
+@frozen
+class Resource:
+    title: str
+    """The kind and the name, for users."""
+    identity: Identity
+    method: rpc_methods.Rpc[Any, Any]
+    request: Callable[[int], Any] = field(repr=False)
+    """Builds the request that creates the resource, for a cluster version. Hashing a password takes long, so this is
+    called only if the resource is missing."""
+    settings: Mapping[str, Value] = field(default_factory=dict)
+    """The settings that the file states. Only these are compared with an existing resource."""
+    conflict: Callable[[Collection[Identity]], str] | None = None
+    """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
+
+
+def load_resources(file: Path) -> list[Resource]:
+    """Read a definitions file and the passwords that it names. Raises ConfigError with all problems found."""
+    definitions, resources, problems = read_definitions(file), list[Resource](), list[str]()
+
+    def add(path: str, found: Iterable[Resource]) -> None:
+        try:
+            resources.extend(found)
+        except RaftmqError as error:
+            problems.append(f"{path}: {error.message}")
+        except (ValueError, AmqpError) as error:
+            problems.append(f"{path}: {error}")
+
+    topics, exchanges = definitions.topics, definitions.exchanges
+    dead_letter_topics = {
+        name: [target for group in topic.queue_groups.values() if (target := group.get("dead_letter_topic"))]
+        for name, topic in topics.items()
+    }
+    for name, user in definitions.users.items():
+        add(f"users.{name}", _user(name, user))
+    for position, acl in enumerate(definitions.acls):
+        add(f"acls[{position}]", _acl(acl))
+    for name in _in_order({name: [exchange.alternate] for name, exchange in exchanges.items()}, file):
+        add(f"exchanges.{name}", _exchange(name, exchanges[name]))
+    for name, queue in definitions.queues.items():
+        add(f"queues.{name}", _queue(name, queue, is_topic=own_name(name) in topics))
+    holds_dead_letters = {target for targets in dead_letter_topics.values() for target in targets}
+    for name in _in_order(dead_letter_topics, file):
+        add(f"topics.{name}", _topic(name, topics[name], holds_dead_letters=name in holds_dead_letters))
+    for name, exchange in exchanges.items():
+        for position, binding in enumerate(exchange.bindings):
+            add(f"exchanges.{name}.bindings[{position}]", _binding(name, binding))
+    if problems:
+        raise ConfigError(str(file), problems)
+    return resources
+
+
+def fixed(request: object) -> Callable[[int], Any]:
+    """Return a function that takes the cluster version and always returns `request`, for a resource whose creation does
+    not depend on that version.
+    """
+    return lambda _cluster_version: request
+
+
+def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
+    """Sort resource keys topologically, so that each resource comes after the resources that it refers to."""
+    try:
+        return [name for name in TopologicalSorter(dependencies).static_order() if name in dependencies]
+    except CycleError as error:
+        raise ConfigError(
+            str(file), [f"these resources refer to each other in a cycle: {' -> '.join(error.args[1])}"]
+        ) from None
+
+
+def _user(name: str, user: UserDefinition) -> Iterator[Resource]:
+    users.check_name(name, "name")
+    yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, partial(_user_request, name, user.password()))
+
+
+def _user_request(name: str, password: str, _cluster_version: int) -> access_pb2.SetUserRequest:
+    request = access_pb2.SetUserRequest(name=name)
+    for verifier in make_verifiers(password):
+        request.verifiers.add(**asdict(verifier))
+    return request
+
+
+def acl_identities(rule: Rule) -> Iterator[Identity]:
+    """Yield a comparison key for each operation, such as read or write, that an ACL rule allows or denies.
+
+    Operations are compared one by one, because several rules for the same name add up.
+    """
+    for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
+        yield from (("acl", rule.key, effect, operation) for operation in names(operations))
+
+
+def _acl(acl: AclDefinition) -> Iterator[Resource]:
+    for rule in acl.rules():
+        message = rule_to_proto(rule)
+        rule_from_proto(message, "acl")  # This validates the names.
+        effects = [
+            f"{word} {','.join(names(bits))}" for word, bits in (("allow", rule.allow), ("deny", rule.deny)) if bits
+        ]
+        yield Resource(
+            f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
+            ("acls", *acl_identities(rule)),
+            rpc_methods.ADD_RULES,
+            fixed(rules_pb2.AddRulesRequest(rules=[message])),
+        )
+
+
+def policy_settings(policy: admin_pb2.Policy) -> dict[str, Value]:
+    return {name: getattr(policy, name) for name in ("pattern", "definition", "apply_to", "priority")}
+
+
+def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str) -> dict[str, Value]:
+    name = exchanges_pb2.ExchangeKind.Name(kind)
+    return {"type": name.removeprefix("EXCHANGE_KIND_").lower(), "alternate": alternate}
+
+
+def _exchange(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
+    check_name(key := own_name(name), "name", "an exchange")
+    kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
+    request = exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, alternate_exchange=own_name(exchange.alternate))
+    settings = exchange_settings(request.kind, request.alternate_exchange)
+    yield Resource(f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, fixed(request), settings)
+
+
+def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
+    headers = sorted((header.name, header.value) for header in binding.headers)
+    is_any = binding.match == exchanges_pb2.HEADER_MATCH_ANY
+    return "binding", exchange, binding.topic, binding.exchange, binding.routing_key, is_any, binding.label, *headers
+
+
+def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
+    request = exchanges_pb2.BindRequest(exchange=own_name(source), brief=True)
+    message = request.binding
+    if binding.exchange:
+        message.exchange = own_name(binding.exchange)
+    else:
+        message.topic = binding.topic or own_name(binding.queue)
+    message.routing_key = binding.routing_key
+    message.match = exchanges_pb2.HEADER_MATCH_ANY if binding.match == "any" else exchanges_pb2.HEADER_MATCH_ALL
+    for name, value in binding.headers.items():
+        message.headers.add(name=name, value=value.encode())
+    title = f"binding {source} -> {binding.topic or binding.queue or binding.exchange} {binding.routing_key}".rstrip()
+    yield Resource(title, binding_identity(request.exchange, message), rpc_methods.BIND, fixed(request))
+
+
+def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
+    """Yield a durable queue, as ``queue.declare`` would create it."""
+    if is_topic:
+        raise ValueError("a topic in this file has the same name")
+    check_name(key := own_name(name))
+    declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
+    settings = {"amqp_settings": declared.label}
+    yield Resource(
+        f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, partial(queue_creation, key, declared), settings
+    )
+
+
+def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
+    """Yield a topic and its queue groups. A new topic is created with its groups, so that they miss no record."""
+    check_name(name)
+    request = admin_pb2.CreateTopicRequest(name=name, partitions=topic.partitions, replication_factor=topic.replicas)
+    # The cluster's default retention must not delete dead letters.
+    TOPIC_SETTINGS.write({"retention_ms": 0} | topic.settings if holds_dead_letters else topic.settings, request)
+    stated = {key: value for key, value in topic.settings.items() if value or not TOPIC_SETTINGS[key].zero_is_default}
+    stated |= {key: count for key, count in (("partitions", topic.partitions), ("replicas", topic.replicas)) if count}
+    yield Resource(f"topic {name}", ("topic", name), rpc_methods.CREATE_TOPIC, fixed(request), stated)
+    for group, settings in topic.queue_groups.items():
+        check_name(group, "group", "a group")
+        message = request.queue_groups.add(name=group).settings
+        QUEUE_GROUP_SETTINGS.write(settings, message)
+        yield Resource(
+            f"queue group {group} of topic {name}",
+            ("group", name, group),
+            rpc_methods.SET_GROUP,
+            fixed(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
+            {key: value for key, value in settings.items() if value or not QUEUE_GROUP_SETTINGS[key].zero_is_default},
+        )

@@ -1,0 +1,56 @@
+"""The cluster as the caller of one management API request may see it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import NotFound
+from raftmq.node.wiring import NodeCore
+from raftmq.protocols.client_context import ClientContext
+from raftmq.server.observe.node_components import NodeParts
+
+Row = dict[str, Any]
+"""A JSON object in a response."""
+
+
+class ApiError(Exception):
+    """An error response with the HTTP status and JSON body that RabbitMQ's management API would send."""
+
+    def __init__(self, status: int, /, **body: object) -> None:
+        super().__init__(status, body)
+        self.status, self.body = status, body
+
+
+@frozen
+class ClusterView:
+    """The caller, query and cluster metadata of one management API request. The metadata (`image`) is unfiltered, so
+    code that reads it must check the caller's permissions with ``client.sees``.
+    """
+
+    parts: NodeParts
+    core: NodeCore
+    client: ClientContext
+    image: MetadataImage
+    vhosts: Mapping[str, VirtualHost]
+    """The virtual hosts that the request covers and the caller may use, keyed by their prefix."""
+    query: Mapping[str, str]
+
+    @property
+    def vhost(self) -> VirtualHost:
+        """The virtual host that the request's URL names. Only handlers of such URLs may use this."""
+        (vhost,) = self.vhosts.values()
+        return vhost
+
+    def node_name(self, node: int) -> str:
+        return f"{self.parts.config.cluster.cluster}@node-{node}"
+
+
+def only(rows: list[Row], kind: str) -> Row:
+    """Return the one object that a request names. Raises NotFound, also if the caller may not see it."""
+    if not rows:
+        raise NotFound(f"there is no such {kind}")
+    return rows[0]

@@ -1,0 +1,166 @@
+"""Starts the cluster of a run, with its proxies and fault tools, and shuts it down afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from raftmq.common.ids import NodeId
+from raftmq.config import dump
+from raftmq.testing.chaos import faults, shim, topology, workloads
+from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
+from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
+from raftmq.testing.chaos.faults.base import Layered, Shimmed
+from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.node_faults import Frames
+from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.raft_roles import Roles
+from raftmq.testing.chaos.shim import Shim
+from raftmq.testing.chaos.topology import Launch, Launcher, Topology
+from raftmq.testing.chaos.verdict import (
+    HISTORY_FILE,
+)
+from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
+from raftmq.testing.history.cluster_launcher import Processes
+
+START_SECONDS = 60.0
+ATTEMPTS, RESTART_SECONDS = 3, 10.0
+"""The number of attempts, and the time limit, for starting a cluster whose nodes exit immediately."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    folder: Path
+    seed: int
+    python: str
+    launch: Launch
+    for_applications: bool = False
+    """Whether the nodes serve all protocols even if the experiment has no application."""
+    previous_release: Path | None = None
+    """The ``raftmq`` executable with which the nodes start, for experiments that upgrade them."""
+
+
+async def start_cluster(
+    experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
+) -> RunContext:
+    """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
+    one."""
+    gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
+    apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
+    kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
+    amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
+    sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
+    for left in range(ATTEMPTS, 0, -1):
+        built = topology.build(
+            experiment.cluster,
+            settings.folder,
+            proxied=proxied,
+            workers=apart,
+            kafka=kafka,
+            amqp=amqp,
+            sqs=sqs,
+            for_applications=settings.for_applications or experiment.application is not None,
+        )
+        try:
+            return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
+        except Exception as error:
+            if left == 1 or asyncio.get_running_loop().time() > gives_up:
+                raise
+            view.note(f"retrying the cluster start on other ports: {error}")
+    raise AssertionError("the last attempt returns or raises")
+
+
+async def _ready(processes: Processes) -> None:
+    """Wait until all nodes are up, and raise an error as soon as one exits."""
+    ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
+    while not ready.done():
+        await asyncio.wait({ready}, timeout=0.1)
+        ended = [node for node in processes.nodes if processes.pid(node) is None]
+        if ended and not ready.done():
+            ready.cancel()
+            said = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
+            raise OSError(f"node {ended[0]} exited during startup: {said[:300]}")
+    ready.result()
+
+
+@asynccontextmanager
+async def _arena(
+    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
+) -> AsyncIterator[RunContext]:
+    """Start the cluster with its proxies and fault tools, yield it once it is stable, and always shut it down."""
+    folder = settings.folder
+    launcher = Launcher(folder / "launch", settings.python, settings.previous_release)
+    shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
+    config_file = folder / "cluster.yml"
+    if settings.previous_release is None:
+        config_file.write_text(dump(built.config))
+    else:  # an earlier release rejects keys that were added since, so defaults are left out
+        config_file.write_text(yaml.safe_dump(built.config.model_dump(exclude_defaults=True)))
+    processes = settings.launch(built.config, config_file=config_file, python=str(launcher.path))
+    ports = {NodeId(node.id): node.client_port for node in built.config.nodes}
+    async with AsyncExitStack() as stack:
+        server: Proxies | None = None
+        if built.routes:
+            server = await Proxies.start(built.routes, folder / "toxiproxy.log")
+            stack.push_async_callback(server.stop)
+        view.note(f"toxiproxy-server {server.version}" if server else f"no proxies: {means.why_no_proxies}")
+        for node in built.nodes:
+            stack.push_async_callback(processes.kill, node)
+        for node in built.nodes:
+            await processes.start(node)
+        await _ready(processes)
+        admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
+        assert view.recorder is not None
+        view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
+        stack.push_async_callback(view.observer.stop)
+        yield RunContext(
+            folder=folder,
+            topology=built,
+            processes=processes,
+            launcher=launcher,
+            observer=view.observer,
+            roles=Roles(processes, view.observer),
+            admin=admin,
+            proxies=server,
+            shims=shims,
+            frames=layers,
+            means=means,
+            rng=random.Random(settings.seed),
+            python=settings.python,
+            worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
+            topic=_main_topic(experiment),
+            coordinator=workloads.coordinator_partition(experiment),
+        )
+
+
+def _main_topic(experiment: Experiment) -> str:
+    """Return the topic of the application's first queue, or else that of the built-in workloads."""
+    queues = experiment.application.queues if experiment.application else ()
+    return queues[0].address[0] if queues else TOPIC
+
+
+def _attach(
+    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
+) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
+    """Configure the nodes to use the LD_PRELOAD library and the fault injection wrapper, if a fault needs them."""
+    shims: dict[NodeId, Shim] = {}
+    layers: dict[NodeId, Frames] = {}
+    here = directory.resolve()
+    kinds = [faults.kind(plan, means) for plan in experiment.faults]
+    if any(issubclass(kind, Shimmed) for kind in kinds):
+        library = shim.build(here)
+        keeps = any(kind.keeps_synced for kind in kinds)
+        shims = {node: Shim(library, here / f"{node}.cells", keeps_synced=keeps) for node in nodes}
+    if any(issubclass(kind, Layered) for kind in kinds):
+        layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
+    for node in nodes:
+        launcher.select_release(node, previous=True)
+        launcher.set(node, [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment])
+    return shims, layers

@@ -1,0 +1,284 @@
+"""The last phase of a run, which reads all stored data once the cluster is idle and records it in the history.
+
+It also reads from each replica directly, so that replicas are compared by their records too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+
+import grpc
+import grpc.aio
+
+from raftmq.client.types import PartitionOffsets, ReplicaDescription
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.client import open_channel
+from raftmq.core.records.batch import FLAG_CONTROL, decode_records
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.fault_targets import RunContext
+from raftmq.testing.chaos.workloads.produce_consume import record
+from raftmq.testing.chaos.workloads.shared_state import Load, decode, lag_of
+from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.history.properties.log_integrity import TOGETHER, fingerprints
+from raftmq.v1 import broker_pb2, broker_pb2_grpc
+
+QUIET_SECONDS = 60.0
+DONE_SECONDS = 60.0
+"""How long workers and consumers may go without reducing their backlog before the final read begins."""
+METADATA_SECONDS = 30.0
+COPY_SECONDS = 30.0
+READ_TIMEOUT_MS = 60_000
+
+
+async def wait_drained(arena: RunContext, load: Load) -> None:
+    """Wait until the queue and group workloads have no work left. The history shows whether they finished."""
+
+    async def backlog() -> int:
+        return sum([await ask(arena.admin) for ask in load.backlogs])
+
+    await _wait_while_shrinking(backlog)
+
+
+async def wait_consumed(arena: RunContext, load: Load) -> None:
+    """Wait until every consumer has received all records. The history shows whether they did."""
+
+    async def backlog() -> int:
+        return sum([await lag_of(arena.admin, load.topic, offsets) for offsets in load.positions.values()])
+
+    await _wait_while_shrinking(backlog)
+
+
+async def _wait_while_shrinking(backlog: Callable[[], Awaitable[int]]) -> None:
+    """Wait until a backlog is empty, or has not reached a new low for DONE_SECONDS.
+
+    A fixed limit would cut off workers that are merely slow, after a long run or on a busy machine.
+    """
+    lowest = math.inf
+
+    async def has_shrunk() -> bool:
+        nonlocal lowest
+        before, lowest = lowest, min(lowest, await backlog())
+        return lowest < before
+
+    while await _wait(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
+        await asyncio.sleep(AGAIN_S)
+
+
+async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+    """Poll until `is_done` returns true. Returns False on timeout."""
+    deadline = asyncio.get_running_loop().time() + seconds
+    while asyncio.get_running_loop().time() < deadline:
+        with suppress(RaftmqError):  # no node has answered yet
+            if await is_done():
+                return True
+        await asyncio.sleep(0.1)
+    return False
+
+
+async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
+    """Wait until the replicas are equal, then record their contents and the final log.
+
+    Returns the problems found, each with a flag that is true if it was only a timeout.
+    """
+    amiss = [(answer, False) for answer in _broken_nodes(arena)]
+    if await _settled(arena) is None:
+        amiss.append((f"replicas still differed, or had no leader, {QUIET_SECONDS:.0f} s after the load ended", True))
+    if not await _write_metadata(arena):
+        amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
+    try:
+        bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+        async with arena.admin.consumer(
+            load.topic,
+            start="earliest",
+            until={b.partition: b.high_watermark for b in bounds},
+            on_trimmed="earliest",
+            unavailable_timeout_ms=READ_TIMEOUT_MS,
+        ) as consumer:
+            async for batch in consumer.batches():
+                record(load, "final", batch)
+        ends = await _write_bounds(arena, load)
+        for end in ends:
+            if end.log_start_offset:
+                await _read_below(arena, load, end.partition, end.log_start_offset)
+        for read in load.last_readings:
+            await read(arena.admin)
+        amiss += [(answer, True) for answer in await _write_replicas(arena, load, ends)]
+        await _write_bounds(arena, load)
+    except RaftmqError as error:
+        amiss.append((f"the log cannot be read after the run: {error.reason}: {error.message}", False))
+    return amiss
+
+
+async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
+    """Record each partition's start and end offsets after the final read, as retention may have moved them."""
+    ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+    for end in ends:
+        name = load.partition_name(end.partition)
+        load.recorder.write("end", partition=name, start=end.log_start_offset, high_watermark=end.high_watermark)
+    return ends
+
+
+async def _read_below(arena: RunContext, load: Load, partition: int, start: int) -> None:
+    """Record the response to a read below the log start offset."""
+    answer = "records"
+    try:
+        async with arena.admin.consumer(
+            load.topic,
+            start={partition: start - 1},
+            partitions=[partition],
+            until={partition: start},
+            unavailable_timeout_ms=READ_TIMEOUT_MS,
+        ) as consumer:
+            async for _ in consumer.batches():
+                break
+    except RaftmqError as error:
+        answer = error.reason
+    load.recorder.write("below", partition=load.partition_name(partition), offset=start - 1, start=start, told=answer)
+
+
+def _broken_nodes(arena: RunContext) -> Iterator[str]:
+    """Describe each node that exited unexpectedly or has a traceback in its log."""
+    for node in _expected(arena):
+        log = arena.processes.log_file(node).read_text(errors="replace")
+        if arena.processes.pid(node) is None:
+            yield f"node {node} exited unexpectedly; its last log line: {log.rstrip().rpartition(chr(10))[2][:300]}"
+        if (position := log.find("Traceback (most recent call last)")) >= 0:
+            yield f"node {node} logged a traceback, at byte {position} of its log file"
+
+
+async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[PartitionOffsets]) -> list[str]:
+    """Record each replica's state and its records of the workload topic.
+
+    Returns a message for each replica whose records could not be read in time.
+    """
+    silent = []
+    bounds = {load.partition_name(end.partition): end for end in ends}
+    # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.
+    held = await _settled(arena) or {node: await arena.admin.cluster.list_replicas(node) for node in _expected(arena)}
+    for node, replicas in held.items():
+        for replica in replicas:
+            given: dict[str, object] = {}
+            if (bound := bounds.get(_name(replica))) is not None:
+                given["given"] = await _read_copy(arena, node, load.topic, bound)
+                if given["given"] is None:
+                    silent.append(
+                        f"node {node} did not serve its replica of {_name(replica)} within {COPY_SECONDS:.0f} s"
+                    )
+            load.recorder.write(
+                "replica",
+                node=node,
+                partition=_name(replica),
+                index=replica.chain_index,
+                chain=replica.chain_hash.hex(),
+                end=replica.log_end_offset,
+                **given,
+            )
+    return silent
+
+
+async def _write_metadata(arena: RunContext) -> bool:
+    """Record every node's metadata once all nodes agree, or the wait has timed out."""
+
+    async def is_same(is_last: bool) -> bool:
+        versions = {await arena.observer.write_metadata(node, is_last=is_last) for node in _expected(arena)}
+        return len(versions) == 1 and versions != {0}
+
+    async def is_written() -> bool:
+        return await is_same(is_last=False) and await is_same(is_last=True)
+
+    return await _wait(is_written, METADATA_SECONDS) or await is_same(is_last=True)
+
+
+Held = dict[NodeId, Sequence[ReplicaDescription]]
+
+
+async def _settled(arena: RunContext) -> Held | None:
+    """Wait until all replicas have identical logs and every partition has a leader. Returns each node's replicas, or
+    None on timeout."""
+    held: Held = {}
+
+    async def is_settled() -> bool:
+        for node in _expected(arena):
+            held[node] = await arena.admin.cluster.list_replicas(node, timeout_ms=2_000)
+        return _equal(held)
+
+    return held if await _wait(is_settled, QUIET_SECONDS) else None
+
+
+def _equal(held: Held) -> bool:
+    """Return whether the replicas of every Raft group have the same log index and checksum, and a leader."""
+    chains: dict[str, set[tuple[int, bytes]]] = {}
+    led: set[str] = set()
+    for replicas in held.values():
+        for replica in replicas:
+            chains.setdefault(_name(replica), set()).add((replica.chain_index, replica.chain_hash))
+            if replica.role == "leader":
+                led.add(_name(replica))
+    return bool(chains) and led == set(chains) and all(len(ends) == 1 for ends in chains.values())
+
+
+def _expected(arena: RunContext) -> list[NodeId]:
+    return [node for node in arena.nodes if node not in arena.given_up]
+
+
+def _name(replica: ReplicaDescription) -> str:
+    return f"{replica.topic}/{replica.partition}"
+
+
+# -- copies ------------------------------------------------------------------------------------------------------------
+
+
+ANSWER_S, AGAIN_S = 10.0, 0.2
+MAX_BYTES = 8 << 20
+_OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4 * MAX_BYTES))
+
+
+async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets) -> dict[int, str] | None:
+    """Read one node's replica of a partition, and return a checksum for each block of 100 offsets, or None on timeout.
+
+    The read begins at the first full block.
+
+    The read is never forwarded to another node.
+    """
+    rows: list[tuple[int, int, int]] = []
+    first = offset = _first_full_block(bound)
+    end, gives_up = bound.high_watermark, asyncio.get_running_loop().time() + COPY_SECONDS
+    port = arena.topology.config.node(node).entry.client_port
+    async with open_channel(f"{HOST}:{port}", arena.topology.tls, _OPTIONS) as channel:
+        stub = broker_pb2_grpc.BrokerStub(channel)
+        while offset < end:
+            request = broker_pb2.FetchRequest(
+                kafka_batches=True,
+                topic=topic,
+                partition=bound.partition,
+                offset=offset,
+                max_bytes=MAX_BYTES,
+                any_replica=True,
+                no_forward=True,
+            )
+            try:
+                answer = await stub.Fetch(request, timeout=ANSWER_S)
+            except grpc.aio.AioRpcError:
+                answer = broker_pb2.FetchResponse()  # it may not know yet that it is in sync
+            for stored in answer.batches:
+                if stored.header.flags & FLAG_CONTROL:
+                    continue
+                records = enumerate(decode_records(stored.header, stored.records), stored.base_offset)
+                rows += [(at, decode(record.value), stored.leader_epoch) for at, record in records]
+            if answer.next_offset > offset:
+                offset = answer.next_offset
+            elif asyncio.get_running_loop().time() > gives_up:
+                return None
+            else:
+                await asyncio.sleep(AGAIN_S)
+                now = (await arena.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
+                if now.log_start_offset > offset:  # retention has removed the next records
+                    first = offset = _first_full_block(now)
+    return fingerprints(row for row in rows if first <= row[0] < end)
+
+
+def _first_full_block(bound: PartitionOffsets) -> int:
+    return -(-bound.log_start_offset // TOGETHER) * TOGETHER

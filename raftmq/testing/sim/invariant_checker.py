@@ -1,0 +1,248 @@
+"""Observes what each simulation step changed, and checks the invariants against it.
+
+A disk that was restored from an older copy shows stale state until the node detects the rollback. Until then, the only
+requirement is that the node neither grants a vote nor replies to an append.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from raftmq.common.ids import GroupId, LogIndex
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.raft.messages import AppendReply, VoteReply
+from raftmq.core.raft.types import Role
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import Frame
+from raftmq.node.replica.replica import Replica
+from raftmq.testing.sim.client_history import Operation, Oracle
+from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
+from raftmq.testing.sim.retention_scenario import Histories
+from raftmq.testing.sim.world.node import NodeProcess, SimNode
+
+FULL_EVERY = 256
+"""The number of event loop turns, over all nodes, between two checks of all replicas."""
+MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
+"""The names of the hooks of ``Invariant`` that are called during a run."""
+
+
+class Checker:
+    """Keeps the last observation of every replica and runs the invariants. Dead processes are not observed."""
+
+    def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
+        self.states: Counter[str] = Counter()
+        """How often the run reached each state of interest."""
+        self.oracle = Oracle(self.ended, clock)
+        self._nodes = nodes
+        self.histories = Histories()
+        self._sights: dict[tuple[int, GroupId], ReplicaObservation] = {}
+        self._halted: set[Replica] = set()
+        self._turns = 0
+        self.invariants = all_invariants(nodes, self.oracle, self.histories)
+        self._asked = {moment: self._interested(moment) for moment in MOMENTS}
+
+    def mute(self) -> None:
+        """Stop checking, so that the teardown of a finished run reports nothing."""
+        self._asked = {moment: [] for moment in MOMENTS}
+
+    def _interested(self, moment: str) -> list[Invariant]:
+        """Return the invariants that implement the hook method named `moment`."""
+        inherited = getattr(Invariant, moment)
+        return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
+
+    # -- moments -----------------------------------------------------------------------------------------------------
+
+    def booted(self, process: NodeProcess) -> None:
+        """Start observing the replicas of a process that has just read its disk."""
+        for key in [key for key in self._sights if key[0] == process.number]:
+            del self._sights[key]
+        if process.node.is_put_back:
+            return
+        for invariant in self._asked["booted"]:
+            invariant.booted(process)
+        store = process.node.store
+        self.states["suspect disks"] += store.identity.suspect
+        self.states["snapshots interrupted by a crash"] += sum(row.installing is not None for row in store.replicas())
+
+    def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
+        self._turns += 1
+        node_core = process.node_core
+        if groups and node_core is not None and not process.node.is_put_back:
+            for group_id in sorted(groups):
+                group = node_core.replicas.group(group_id)
+                if group is not None:
+                    self._look(process, group)
+        if self._turns % FULL_EVERY == 0:
+            self.full()
+
+    def sent(self, process: NodeProcess, frame: Frame) -> None:
+        if process.node.is_put_back:
+            self._says_nothing(process, frame)
+            return
+        for addressed in frame.messages:
+            for invariant in self._asked["sent"]:
+                invariant.sent(process, addressed.group, addressed.message)
+
+    def _says_nothing(self, process: NodeProcess, frame: Frame) -> None:
+        for addressed in frame.messages:
+            message = addressed.message
+            counts = isinstance(message, AppendReply) or (isinstance(message, VoteReply) and message.granted)
+            assert not counts, f"{process.name} sent {message} although its disk was rolled back to an older copy"
+
+    def ended(self, operation: Operation) -> None:
+        for invariant in self._asked["ended"]:
+            invariant.ended(operation)
+
+    def full(self) -> None:
+        """Check every replica of every process, whether it changed or not."""
+        for node in self._nodes.values():
+            process = node.process
+            if process is None or process.node_core is None or node.is_put_back:
+                continue
+            for group in process.node_core.replicas.groups.values():
+                self._look(process, group)
+                self._survey(process, group)
+            for key in [key for key in self._sights if key[0] == node.number]:
+                if process.node_core.replicas.group(key[1]) is None:
+                    del self._sights[key]
+
+    # -- looking -----------------------------------------------------------------------------------------------------
+
+    def _look(self, process: NodeProcess, replica: Replica) -> None:
+        if process.node.store.has_failed:
+            return  # the process ends, and its unwritten changes are lost
+        if replica.halted is not None:
+            self.require_running(process, replica)
+            return
+        if replica.is_out_of_service:
+            return  # the replica's log is being replaced
+        key = process.number, replica.id
+        before = self._sights.get(key)
+        shown = _shown(process, replica)
+        if before is not None and before.group is replica and before.shown == shown:
+            return
+        if before is None or before.group is not replica:
+            sight = self._first(process, replica)
+        elif before.generation != replica.generation:
+            sight = self._installed(process, replica, before)
+        else:
+            sight = ReplicaObservation(process, replica, before, before.chains, before.terms)
+            self._compare(sight, before)
+        sight.shown = shown
+        history = self.histories.of(replica.id)
+        known = len(history.chains)
+        history.note(sight.commit, lambda index: self._entry(sight, index))
+        self._sights[key] = sight
+        self._count(sight, before)
+        for invariant in self._asked["saw"]:
+            invariant.saw(sight)
+        sight.before = None  # one step back is enough
+        if known <= sight.commit and isinstance(replica.machine, PartitionMachine):
+            for index in range(known, sight.commit + 1):
+                for invariant in self._asked["committed"]:
+                    invariant.committed(sight, history.entry(LogIndex(index)))
+
+    def _survey(self, process: NodeProcess, replica: Replica) -> None:
+        sight = self._sights.get((process.number, replica.id))
+        is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
+        if sight is None or not is_seen or process.node.store.has_failed or replica.halted or replica.is_out_of_service:
+            return
+        for invariant in self._asked["surveyed"]:
+            invariant.surveyed(sight)
+
+    def require_running(self, process: NodeProcess, replica: Replica) -> None:
+        """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
+        if process.core.recovery.trouble:
+            return
+        if process.node.store.corrupted:
+            self._halted.add(replica)
+            self.states["replicas halted over damage"] = len(self._halted)
+            return
+        raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
+
+    def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
+        """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
+        stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
+        start, last = replica.row.raft_start, replica.node.last_index
+        entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
+        chains, terms = self.histories.of(replica.id).before(replica)
+        chains += [entry.chain for entry in entries]
+        terms += [entry.term for entry in entries]
+        return ReplicaObservation(process, replica, None, chains, terms, entries=tuple(entries))
+
+    def _installed(self, process: NodeProcess, replica: Replica, before: ReplicaObservation) -> ReplicaObservation:
+        """Observe a replica whose log was replaced by a snapshot."""
+        sight = self._first(process, replica)
+        kept = min(before.last, sight.last)
+        while sight.chains[kept] != before.chains[kept]:
+            kept = LogIndex(kept - 1)
+        sight.before, sight.kept = before, kept
+        sight.entries = tuple(entry for entry in sight.entries if entry.index > kept)
+        self.states["snapshots installed"] += 1
+        if process.core.orders[replica.id] != replica.node.term:
+            self.states["snapshots installed under a leader change"] += 1
+        return sight
+
+    def _entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
+        """Return an entry of the observed log, including its payload."""
+        replica = sight.group
+        if index < replica.row.raft_start:
+            return self.histories.of(replica.id).entry(index)
+        try:
+            return replica.entry(index) or sight.process.node.store.peek(replica.generation, index)
+        except IndexError:
+            where = f"group {replica.id} on {replica.me}"
+            raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
+
+    def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
+        """Find the entries that were removed or appended since `before`, by comparing the log's running checksums."""
+        group, chains, terms = sight.group, sight.chains, sight.terms
+        kept = min(before.last, sight.last)
+        while kept > 0:
+            entry = group.entry(LogIndex(kept))
+            if entry is None or entry.chain == chains[kept]:
+                break
+            kept = LogIndex(kept - 1)
+        if kept < before.last:
+            self.states["truncations"] += 1
+        if kept == sight.last and kept == before.last:
+            sight.kept = LogIndex(kept)
+            return
+        del chains[kept + 1 :], terms[kept + 1 :]
+        sight.kept = LogIndex(kept)
+        sight.entries = tuple([self._entry(sight, LogIndex(index)) for index in range(kept + 1, sight.last + 1)])
+        chains += [entry.chain for entry in sight.entries]
+        terms += [entry.term for entry in sight.entries]
+
+    def _count(self, sight: ReplicaObservation, before: ReplicaObservation | None) -> None:
+        if sight.role is Role.LEADER and not sight.was_leader:
+            self.states["leaders elected"] += 1
+            if sight.last - 1 > sight.commit:
+                self.states["leader changes with uncommitted entries"] += 1
+        if before is not None and before.is_suspect and not sight.is_suspect:
+            self.states["suspect replicas cleared"] += 1
+        if before is not None and sight.generation == before.generation and sight.start > before.start:
+            self.states["trims applied"] += 1
+
+
+def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
+    """Return a summary of a replica that changes whenever the replica does.
+
+    The row is replaced on every change, and the applied index determines the state machine's state.
+    """
+    node, machine = replica.node, replica.machine
+    return (
+        node.role,
+        node.term,
+        node.last_index,
+        node.commit_index,
+        replica.end_chain,
+        replica.generation,
+        replica.row,
+        machine,
+        machine.applied_index,
+        machine.log_start_offset,
+        machine.next_offset,
+        process.core.local_partitions.leader_of(replica.id),
+    )

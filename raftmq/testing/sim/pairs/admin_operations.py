@@ -1,0 +1,154 @@
+"""The simulated administrator's operations on the topic under test. Each is retried until it succeeds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
+from raftmq.node.backup.job import BackupJob
+from raftmq.testing.sim.pairs import policies
+from raftmq.testing.sim.pairs.client_history import Request
+from raftmq.testing.sim.pairs.feature_catalog import (
+    ADDED_PARTITIONS,
+    BACKUP,
+    DEPTH_LIMIT,
+    POLICIES,
+    RECREATION,
+    REPLICA_MOVES,
+    Feature,
+    pair_state,
+    rejections,
+)
+from raftmq.testing.sim.pairs.feature_selection import TOPIC
+from raftmq.testing.sim.pairs.shared_state import Context
+from raftmq.testing.sim.workload import Task, until_done
+
+RETRY_PAUSE_S = 0.1
+
+
+class Operator:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._scratch: TemporaryDirectory[str] | None = None
+        self.backup: tuple[Request, Path] | None = None
+        """When the backup was taken, and its directory."""
+        self.operations: dict[Feature, Callable[[Task], Awaitable[None]]] = {
+            ADDED_PARTITIONS: self._add_partitions,
+            RECREATION: self._recreate,
+            REPLICA_MOVES: self._move_replica,
+            BACKUP: self._back_up,
+            POLICIES: partial(policies.change, context),
+        }
+
+    def close(self) -> None:
+        """Remove the backup."""
+        if self._scratch is not None:
+            self._scratch.cleanup()
+
+    async def set_up(self, task: Task) -> None:
+        """Create the topic, and then request the features that the cluster should reject."""
+        context = self._context
+        doubtful = [feature for feature in context.features if rejections(feature, context.features)]
+        context.features = [feature for feature in context.features if feature not in doubtful]
+        if POLICIES in context.features:
+            await policies.set_first(context, task)
+        await self._create(task)
+        for feature in doubtful:
+            await self._ask_for(task, feature)
+
+    async def _ask_for(self, task: Task, feature: Feature) -> None:
+        """Try to enable `feature` on the topic, and add it to the run's features if that succeeds.
+
+        If the cluster rejects an incompatible feature, the error must name the conflicting setting.
+        """
+        context = self._context
+        settings: dict[str, Any] = {**feature.topic_settings}
+        try:
+            await until_done(lambda: task.client.admin.alter_topic(TOPIC, **settings))
+        except (InvalidArgument, PreconditionFailed) as error:
+            for pair in rejections(feature, context.features):
+                names = list(pair[0].topic_settings)
+                if not any(name in error.message for name in names):
+                    raise AssertionError(f"the error names none of {names}: {error}") from error
+                context.counts[pair_state(pair)] += 1
+        else:
+            context.features.append(feature)
+
+    async def _create(self, task: Task) -> None:
+        context, plan = self._context, self._context.plan
+        groups = context.queue_groups()
+        settings: dict[str, Any] = {
+            name: value for feature in context.features for name, value in feature.topic_settings.items()
+        }
+        if DEPTH_LIMIT in context.features:
+            is_on_group = any(group.depth for group in groups.values())
+            settings |= {"max_depth_records": 0} if is_on_group else {"overflow": plan.overflow}
+        await until_done(
+            lambda: task.client.admin.create_topic(
+                TOPIC,
+                partitions=plan.partitions,
+                replication_factor=context.cluster.plan.replication_factor,
+                min_in_sync_replicas=context.cluster.plan.min_in_sync,
+                queue_groups=groups,
+                exist_ok=True,
+                timeout_ms=5 * context.timeout_ms,
+                **settings,
+            )
+        )
+
+    async def _add_partitions(self, task: Task) -> None:
+        context = self._context
+        partitions = context.plan.partitions + task.rng.randint(1, 2)
+        await until_done(
+            lambda: task.client.admin.alter_topic(TOPIC, partitions=partitions, timeout_ms=5 * context.timeout_ms)
+        )
+
+    async def _recreate(self, task: Task) -> None:
+        context = self._context
+
+        async def delete() -> None:
+            with suppress(UnknownTopic):  # an earlier attempt has deleted it
+                await task.client.admin.delete_topic(TOPIC, timeout_ms=5 * context.timeout_ms)
+
+        recreation = Request(invoked=context.now())
+        context.journal.recreations.append(recreation)
+        await until_done(delete)
+        await self._create(task)
+        recreation.succeeded(context.now())
+
+    async def _move_replica(self, task: Task) -> None:
+        """Start a move. The number of attempts is limited, because the spare node may have been drained."""
+        context, rng = self._context, task.rng
+        for _ in range(20):
+            with context.tolerating_errors():
+                topic = await task.client.admin.describe_topic(TOPIC, timeout_ms=context.timeout_ms)
+                partition = rng.choice(topic.partitions)
+                spare = [node for node in context.cluster.nodes if node not in partition.replicas]
+                if spare:
+                    source, target = rng.choice(partition.replicas), rng.choice(spare)
+                    await task.client.cluster.move_replica(
+                        TOPIC, partition.partition, source, target, timeout_ms=context.timeout_ms
+                    )
+                    return
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _back_up(self, task: Task) -> None:
+        """Take backups, with the code of ``raftmq backup``, until one is complete."""
+        context, client = self._context, task.client
+        self._scratch = TemporaryDirectory(prefix="raftmq-sim-")
+        for attempt in count():
+            backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
+            with context.tolerating_errors():
+                taking = BackupJob(client.backups, directory, context.wall_ms)
+                if not (await taking.run("sim", client.cluster_id)).missing:
+                    backup.succeeded(context.now())
+                    self.backup = backup, directory
+                    return
+            await asyncio.sleep(RETRY_PAUSE_S)

@@ -1,0 +1,77 @@
+"""The state that clients share in a simulation of combined features (a pair run)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+
+from raftmq.errors import InternalError, RaftmqError
+from raftmq.settings import QueueSettings
+from raftmq.testing.sim.pairs.client_history import Journal
+from raftmq.testing.sim.pairs.feature_catalog import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
+from raftmq.testing.sim.pairs.feature_selection import PairPlan
+from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.process import WALL_START_MS
+
+
+@dataclass(slots=True)
+class Context:
+    cluster: SimCluster
+    plan: PairPlan
+    features: list[Feature]
+    """The features of the plan, without those that the cluster has rejected."""
+    journal: Journal = field(default_factory=Journal)
+    name_prefix: str = ""
+    """Keeps the clients of a restored cluster from taking over, and so cleaning up, old transactional ids."""
+
+    @property
+    def counts(self) -> Counter[str]:
+        return self.cluster.checker.oracle.counts
+
+    @property
+    def compacts(self) -> bool:
+        return COMPACT in self.features or COMPACT_DELETE in self.features
+
+    @property
+    def removes_acknowledged(self) -> bool:
+        """Whether acknowledgements remove records. They never do in a compacted topic."""
+        return not self.compacts and any(group.retention != "log" for group in self.queue_groups().values())
+
+    @property
+    def timeout_ms(self) -> int:
+        """How long a client waits for one attempt."""
+        return self.cluster.plan.election_ms
+
+    def now(self) -> int:
+        """Return the virtual time in microseconds. No two calls return the same value."""
+        return self.cluster.checker.oracle.new_time()
+
+    def wall_ms(self) -> int:
+        """Return the virtual time of day, in milliseconds since the Unix epoch."""
+        return WALL_START_MS + self.cluster.agenda.now // 1000
+
+    def queue_groups(self) -> dict[str, QueueSettings]:
+        """Return the settings of the topic's queue groups by name. They never park or drop a message."""
+        plan = self.plan
+        common = QueueSettings(lease_ms=plan.lease_ms, attempts_max=0, late_acks=plan.late_acks)
+        groups: dict[str, QueueSettings] = {}
+        for feature in self.features:
+            if retention := feature.queue_retention:
+                is_limited = DEPTH_LIMIT in self.features and plan.limits_queue_group and not groups
+                depth = DEPTH_RECORDS if is_limited else 0
+                groups[retention] = replace(
+                    common, retention=retention, max_depth_records=depth, overflow=plan.overflow
+                )
+        return groups
+
+    @contextmanager
+    def tolerating_errors(self) -> Iterator[None]:
+        """Count and suppress the errors that faults and a deleted topic can cause."""
+        try:
+            yield
+        except InternalError:
+            raise
+        except RaftmqError as error:
+            self.counts[f"pair client {error.reason}"] += 1

@@ -1,0 +1,254 @@
+"""A simulated node's connections to its peers. They implement ``assembly.Links`` in place of the gRPC transport.
+
+Snapshots are sent in parts, over connections that can break at any moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Mapping
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId
+from raftmq.errors import RaftmqError, Unavailable
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.io_interfaces import Channel, Frame, SnapshotPart
+from raftmq.node.transport.snapshot_codec import decode_part, encode_part
+from raftmq.testing.sim.world.event_loop import Handle
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.world.network import Network, Stream
+    from raftmq.testing.sim.world.node import NodeProcess
+
+HANDSHAKE_S = 1.5
+PAUSE_MIN_S = 0.1
+PAUSE_MAX_S = 1.0
+
+
+class Dialer:
+    """Keeps one stream to one peer open, and reconnects after a delay when a connection is refused."""
+
+    def __init__(
+        self, links: Links, source: NodeProcess, node: NodeId, port: int, channel: Channel, rng: Random
+    ) -> None:
+        self.source = source
+        self.node = node
+        self.port = port
+        self.channel = channel
+        self.stream: Stream | None = None
+        self._links = links
+        self._rng = rng
+        self._failures = 0
+        self._attempt = 0
+        self._timer: Handle | None = None
+        self._is_waiting = False
+        self._boot = BootCount(0)
+        self.is_closed = False
+
+    def dial(self) -> None:
+        if self.is_closed:
+            return
+        self._is_waiting = False
+        self._attempt += 1
+        self._arm(HANDSHAKE_S, self.refused, self._attempt)
+        self._links.network.dial(self, self._attempt)
+
+    def redial_now(self) -> None:
+        if self._is_waiting:
+            self.dial()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._disarm()
+
+    def _arm(self, delay_s: float, call: Callable[..., None], *args: object) -> None:
+        self._disarm()
+        self._timer = self.source.loop.call_later(delay_s, call, *args)
+
+    def _disarm(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def refused(self, attempt: int) -> None:
+        if attempt == self._attempt and self.stream is None and not self._is_waiting:
+            self._attempt += 1
+            self._failures += 1
+            self._pause()
+
+    def accepted(self, attempt: int, stream: Stream) -> None:
+        if attempt != self._attempt or self.is_closed:
+            return
+        self._disarm()
+        self.stream = stream
+        self._failures = 0
+        self._boot = stream.target.info.boot
+        self._links.network.opened(stream)
+        self.source.core.on_peer_up(self.node, self.channel)
+
+    def ended(self, stream: Stream) -> None:
+        if self.stream is not stream or self.is_closed:
+            return
+        self.stream = None
+        if self.channel is Channel.RAFT:
+            self._links.network.probe(self)
+        else:
+            self._pause()
+
+    def probed(self, gone: bool) -> None:
+        if self.is_closed:
+            return
+        if gone:
+            self._links.lost(self.node, self._boot)
+        self._pause()
+
+    def _pause(self) -> None:
+        ceiling = min(PAUSE_MAX_S, PAUSE_MIN_S * 2.0 ** min(self._failures, 16))
+        self._is_waiting = True
+        self._arm(self._rng.uniform(ceiling / 2, ceiling), self.dial)
+
+
+class Links:
+    def __init__(self, network: Network, source: NodeProcess, rng: Random) -> None:
+        self.network = network
+        self._source = source
+        self._rng = rng
+        self.identify = source.identify
+        self._dialers: dict[NodeId, dict[Channel, Dialer]] = {}
+
+    def send(self, node: NodeId, channel: Channel, frame: Frame) -> None:
+        """Send a frame over the simulated network. See ``interfaces.Transport.send``."""
+        dialers = self._dialers.get(node)
+        if dialers is not None and (stream := dialers[channel].stream) is not None:
+            self.network.send(stream, frame)
+
+    def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
+        """Return True, because simulated queues are unbounded. See ``interfaces.Transport.has_room``."""
+        return True
+
+    def is_connected(self, node: NodeId) -> bool:
+        """Return whether `node` has accepted a stream from this node that is still open."""
+        return node in self._dialers and self._dialers[node][Channel.RAFT].stream is not None
+
+    def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None:
+        """Keep streams open to exactly these nodes, and reconnect to a node whose port has changed."""
+        for node, dialers in sorted(self._dialers.items()):
+            if node not in peers or peers[node][1] != dialers[Channel.RAFT].port:
+                for dialer in self._dialers.pop(node).values():
+                    dialer.close()
+        for node in sorted(peers.keys() - self._dialers.keys()):
+            rng, port = Random(self._rng.getrandbits(64)), peers[node][1]
+            self._dialers[node] = {c: Dialer(self, self._source, node, port, c, rng) for c in Channel}
+            for dialer in self._dialers[node].values():
+                dialer.dial()
+
+    def redial_now(self, node: NodeId) -> None:
+        for dialer in self._dialers.get(node, {}).values():
+            dialer.redial_now()
+
+    def redial_all_now(self) -> None:
+        """Redial all disconnected peers immediately, skipping their backoff."""
+        for node in self._dialers:
+            self.redial_now(node)
+
+    async def forward(
+        self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
+    ) -> peer_pb2.ForwardResponse:
+        """Forward a call to `node`. Raises RaftmqError if it fails."""
+        if node not in self._dialers:
+            raise Unavailable(f"the address of node {node} is not known")
+        port = self._dialers[node][Channel.RAFT].port
+
+        async def serve(target: NodeProcess) -> bytes:
+            if not target.listens_at(port):
+                raise Unavailable("no process is listening at the node's address")
+            return (await target.started(self._source.number).serve_forwarded(request)).response
+
+        response = await self.network.call(self._source, node, serve, timeout_s)
+        return peer_pb2.ForwardResponse(response=response)
+
+    def fetch_snapshot(self, node: NodeId, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+        """Yield the parts of a snapshot of `node`'s replica. Raises RaftmqError."""
+        if node not in self._dialers:
+            raise Unavailable(f"the address of node {node} is not known")
+        return Transfer(self.network, self._source, node, group, from_index).parts()
+
+    def lost(self, node: NodeId, boot: BootCount) -> None:
+        """Tell the node that a peer's process has ended. See ``interfaces.Receiver.on_peer_lost``."""
+        self._source.core.on_peer_lost(node, boot)
+
+
+STREAM_TIMEOUT_S = 6.0
+"""The time after which keepalive tells a source that a stream has ended silently."""
+SILENCE_S = 3.0
+
+
+class Transfer:
+    """A simulated snapshot transfer to `target`, which sends each part only after the previous one was consumed."""
+
+    def __init__(self, network: Network, target: NodeProcess, source: NodeId, group: GroupId, first: LogIndex) -> None:
+        self._network = network
+        self._target = target
+        self._source = source
+        self._group = group
+        self._first = first
+        self._arrived: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._serving: NodeProcess | None = None
+        self._taken: asyncio.Future[None] | None = None
+
+    async def parts(self) -> AsyncGenerator[SnapshotPart, None]:
+        """Yield the parts on the target's loop. Raises RaftmqError if the stream breaks."""
+        call = self._target.loop.create_task(
+            self._network.call(self._target, self._source, self._serve, STREAM_TIMEOUT_S)
+        )
+        call.add_done_callback(lambda _: self._arrived.put_nowait(None))
+        try:
+            while (data := await self._next()) is not None:
+                yield decode_part(peer_pb2.SnapshotPart.FromString(data))
+                self._network.later(self._ack)
+            await call
+        except RaftmqError as error:
+            self._network.transfers[f"snapshots interrupted {error.reason}"] += 1
+            raise
+        finally:
+            call.cancel()
+
+    async def _next(self) -> bytes | None:
+        """Return the next part, or None after the last one."""
+        try:
+            async with asyncio.timeout(SILENCE_S):
+                return await self._arrived.get()
+        except TimeoutError:
+            raise Unavailable("the node that sends the snapshot stopped responding") from None
+
+    async def _serve(self, source: NodeProcess) -> bytes:
+        """Send the parts. This runs on the source's loop."""
+        self._serving = source
+        async for part in source.started(self._target.number).snapshots.send(self._group, self._first):
+            self._taken = source.loop.create_future()
+            self._network.later(self._arrive, encode_part(part).SerializeToString())
+            await self._taken
+        return b""
+
+    def _arrive(self, data: bytes) -> None:
+        if self._target.is_alive and self._is_up():
+            self._network.delivered += 1
+            self._target.post(self._arrived.put_nowait, data)
+
+    def _ack(self) -> None:
+        serving = self._serving
+        if serving is not None and serving.is_alive and self._is_up():
+            self._network.delivered += 1
+            serving.post(self._settle)
+
+    def _settle(self) -> None:
+        if self._taken is not None and not self._taken.done():
+            self._taken.set_result(None)
+
+    def _is_up(self) -> bool:
+        """Return whether both directions are intact.
+
+        Data that a cut link drops is lost, so the connection eventually breaks.
+        """
+        one, other = int(self._source), self._target.number
+        return self._network.is_cut(one, other) is None and self._network.is_cut(other, one) is None

@@ -1,0 +1,316 @@
+"""The line of health, and what stands beneath it."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from raftmq.cli import status_formatting
+from raftmq.cli.status_formatting import Health, Level, Snapshot
+from raftmq.client.cluster import Survey
+from raftmq.client.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    ClusterVersion,
+    NodeDescription,
+    NodeLink,
+    NodeView,
+    PartitionDescription,
+    ReplicaDescription,
+    Restraint,
+    ServerDescription,
+    TopicDescription,
+    VersionHold,
+)
+
+
+def node(number: int, *, fenced: bool = False, disk: str = "ample") -> ClusterNodeDescription:
+    info = NodeDescription(number, "127.0.0.1", 9400 + number, "abc"[number - 1], fenced)
+    return ClusterNodeDescription(info, 1, 100, 1, 2, controller_voter=True, disk=disk)
+
+
+def partition(number: int, *, leader: int | None = 1, in_sync: Sequence[int] = (1, 2, 3)) -> PartitionDescription:
+    return PartitionDescription(number, number + 1, leader, 4, (1, 2, 3), tuple(in_sync))
+
+
+def replica(number: int, *, role: str = "follower", suspect: bool = False) -> ReplicaDescription:
+    return ReplicaDescription(
+        topic="orders",
+        partition=number,
+        group_id=number + 1,
+        role=role,
+        term=4,
+        leader=1,
+        last_index=9,
+        persisted_index=9,
+        commit_index=9,
+        applied_index=9,
+        log_start_offset=0,
+        log_end_offset=8,
+        high_watermark=8,
+        suspect=suspect,
+        in_sync=(1, 2, 3) if role == "leader" else (),
+        lag={1: 0, 2: 0, 3: 1500} if role == "leader" else {},
+        chain_hash=b"\x01\x02",
+        chain_index=9,
+    )
+
+
+TOPIC = TopicDescription("orders", 1, (partition(0), partition(1)), 3, 2, 1024)
+CLUSTER = ClusterDescription("c", "local", (node(1), node(2), node(3)), 2, 3, (TOPIC,))
+GOOD = Snapshot(CLUSTER, {1: (replica(0, role="leader"),), 2: (replica(0),), 3: (replica(0),)})
+
+
+def with_partition(changed: PartitionDescription) -> Snapshot:
+    topic = replace(TOPIC, partitions=(changed, TOPIC.partitions[1]))
+    return replace(GOOD, cluster=replace(CLUSTER, topics=(topic,)))
+
+
+def test_a_cluster_without_fault_is_healthy() -> None:
+    assert str(status_formatting.health(GOOD)) == "healthy: 3 nodes, controller on node 2; 2 partitions led and in sync"
+    alone = replace(CLUSTER, nodes=(node(1),), controller=1, topics=(replace(TOPIC, partitions=(partition(0),)),))
+    one = Snapshot(alone, {1: (replica(0, role="leader"),)})
+    assert str(status_formatting.health(one)) == "healthy: 1 node, controller on node 1; 1 partition led and in sync"
+
+
+def test_what_a_node_says_of_itself_is_told_of_the_cluster() -> None:
+    said = replace(GOOD, unready={1: (), 3: ("cluster: this node is refused: upgrade it",)})
+    assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
+
+
+def test_a_node_that_is_too_old_to_tell_why_it_is_refused_is_told_from_one_that_is_well() -> None:
+    process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
+    assert status_formatting.unready(node(3), process) == ()
+    (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
+    assert "has not been admitted to the cluster" in why
+    assert status_formatting.unready(node(3), replace(process, boot_count=2, unready=("it says why",))) == (
+        "it says why",
+    )
+
+
+def test_a_cluster_without_topics_is_healthy() -> None:
+    empty = replace(GOOD, cluster=replace(CLUSTER, topics=()))
+    assert status_formatting.health(empty) == Health(Level.HEALTHY, ("3 nodes, controller on node 2", "no topics yet"))
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "line"),
+    [
+        (
+            replace(GOOD, cluster=replace(CLUSTER, controller=None)),
+            "unavailable: the controller has no leader: an election is in progress",
+        ),
+        (with_partition(partition(0, leader=None)), "unavailable: 1 partition without a leader: orders/0"),
+        (
+            with_partition(partition(0, in_sync=(1,))),
+            "unavailable: 1 partition with too few in-sync replicas to accept writes: orders/0; "
+            "1 partition with a replica out of sync on nodes 2, 3: orders/0",
+        ),
+        (
+            with_partition(partition(0, in_sync=(1, 2))),
+            "degraded: 1 partition with a replica out of sync on node 3: orders/0",
+        ),
+        (replace(GOOD, replicas={**GOOD.replicas, 3: None}), "degraded: node 3 down"),
+        (
+            replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1), node(2, fenced=True), node(3)))),
+            "degraded: node 2 fenced: the controller has not received its heartbeats",
+        ),
+        (
+            replace(GOOD, replicas={**GOOD.replicas, 2: (replica(0, suspect=True),)}),
+            "degraded: suspect (may have lost synced data): node 2",
+        ),
+        (
+            replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1, disk="full"), node(2, disk="low"), node(3)))),
+            "degraded: low disk space on node 1, 2: it rejects writes",
+        ),
+    ],
+)
+def test_each_fault_has_its_words(snapshot: Snapshot, line: str) -> None:
+    assert str(status_formatting.health(snapshot)) == line
+
+
+def surveyed(*nodes: int, cut: Sequence[tuple[int, int]] = (), restraints: tuple[Restraint, ...] = ()) -> Snapshot:
+    """What `nodes` say, of three; the others are dead."""
+    views = {
+        node: replace(
+            CLUSTER,
+            view=NodeView(
+                node,
+                "9.8.7",
+                tuple(
+                    NodeLink(
+                        other, other in nodes and (node, other) not in cut, other in nodes and (other, node) not in cut
+                    )
+                    for other in (1, 2, 3)
+                    if other != node
+                ),
+                restraints=restraints if node == 1 else (),
+            ),
+        )
+        for node in nodes
+    }
+    survey = Survey(views, {one: "no connection" for one in (1, 2, 3) if one not in nodes})
+    return Snapshot(survey.cluster, dict.fromkeys(nodes, ()), survey=survey)
+
+
+def test_two_dead_voters_of_three_are_a_lost_quorum_and_not_an_election() -> None:
+    lost = surveyed(1)
+    assert status_formatting.health(lost).level is Level.UNAVAILABLE
+    assert (
+        status_formatting.health(lost).reasons[0].startswith("no quorum: nodes 2, 3 of the 3 that elect the controller")
+    )
+    assert (
+        "election"
+        in status_formatting.health(replace(surveyed(1, 2), cluster=replace(CLUSTER, controller=None))).reasons[0]
+    )
+
+
+@pytest.mark.parametrize(
+    ("cut", "words"),
+    [
+        ([(1, 2), (2, 1)], "nodes 1 and 2 cannot reach each other"),
+        ([(1, 2)], "node 1 cannot reach node 2"),
+        ([(1, 2), (2, 1), (3, 2), (2, 3)], "node 2 and nodes 1, 3 cannot reach each other"),
+    ],
+)
+def test_a_cut_link_is_named_and_nobody_is_called_away(cut: Sequence[tuple[int, int]], words: str) -> None:
+    [reason] = status_formatting.health(surveyed(1, 2, 3, cut=cut)).reasons
+    assert reason.startswith(words)
+    assert "away" not in reason
+
+
+def test_who_holds_producers_back_is_named_and_what_runs_on_each_node() -> None:
+    told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
+    assert (
+        str(status_formatting.health(told))
+        == "degraded: producers of orders are throttled: consumer group audit is behind"
+    )
+    assert picture(told).count("9.8.7") == 3
+
+
+def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
+    """As if each node had said this of its client port."""
+    assert snapshot.survey is not None
+    views = {
+        node: replace(said, view=replace(said.view, **access))
+        for node, said in snapshot.survey.views.items()
+        if said.view
+    }
+    return replace(snapshot, survey=replace(snapshot.survey, views=views))
+
+
+def test_an_open_cluster_is_called_open() -> None:
+    assert "unsecured: anyone who can reach" in picture(with_access(surveyed(1, 2, 3), open=True))
+    assert "full access" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
+    closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
+    assert "no permissions: anyone with a certificate" in picture(closed)
+    assert "full access" not in picture(with_access(closed, enforces_permissions=True))
+
+
+@pytest.mark.parametrize(
+    "days, words",
+    [
+        (30, None),
+        (10.5, "the certificate of node 1 expires in 10 days"),
+        (0.97, "the certificate of node 1 expires in 23 h"),
+        (-1, "the certificate of node 1 has expired"),
+    ],
+)
+def test_a_certificate_that_ends_soon_is_a_fault(days: float, words: str | None) -> None:
+    snapshot = surveyed(1, 2, 3)
+    state = status_formatting.health(with_access(snapshot, certificate_expires=snapshot.taken + timedelta(days=days)))
+    assert (state.level is Level.HEALTHY) == (words is None)
+    assert words is None or words in str(state)
+
+
+def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:
+    behind = partition(0, in_sync=(1, 2))
+    assert [with_partition(behind).returning("orders", behind, number) for number in (1, 2, 3)] == [
+        "", "", "catching up",
+    ]  # fmt: skip
+    suspect = replace(GOOD, replicas={**GOOD.replicas, 3: (replica(0, suspect=True),), 2: None})
+    whole = partition(0)
+    assert [suspect.returning("orders", whole, number) for number in (1, 2, 3)] == ["", "", "suspect"]
+    row = dict(
+        zip(status_formatting.PARTITION_COLUMNS, status_formatting.partition_row(TOPIC, whole, suspect), strict=True)
+    )
+    assert (row["in sync"], row["coming back"]) == ("1 2", "[yellow]3: suspect[/]")
+    down = replace(GOOD, replicas={**GOOD.replicas, 3: None})
+    assert down.returning("orders", behind, 3) == "away"
+    assert status_formatting.partition_row(TOPIC, whole, GOOD)[6] == "-"
+
+
+def test_lag_is_what_the_leader_says() -> None:
+    assert [GOOD.lag("orders", 0, number) for number in (1, 2, 3)] == [0, 0, 1500]
+    assert GOOD.lag("orders", 1, 1) is None
+
+
+def picture(snapshot: Snapshot) -> str:
+    out = io.StringIO()
+    Console(file=out, width=120).print(status_formatting.render(snapshot))
+    return out.getvalue()
+
+
+def test_the_picture_begins_with_the_health_and_has_every_node_and_partition() -> None:
+    lines = picture(GOOD).splitlines()
+    assert lines[0].strip() == str(status_formatting.health(GOOD))
+    assert sum("127.0.0.1:940" in line for line in lines) == 3
+    assert sum(line.startswith("orders") for line in lines) == 2
+    assert "3: 1,500" in picture(GOOD)
+
+
+BACK = "until it is enabled, nodes can be rolled back to their previous release"
+
+
+@pytest.mark.parametrize(
+    ("version", "line"),
+    [
+        (ClusterVersion(3, 3), "cluster version 3"),
+        (ClusterVersion(2, 3, (3,)), f"cluster version 2; version 3 waits for node 3 (supports 2); {BACK}"),
+        (ClusterVersion(1, 2, (), (9,)),
+         f"cluster version 1; version 2 waits for node 9 (not registered yet); {BACK}"),
+        (ClusterVersion(2, 3), f"cluster version 2; version 3 waits for the controller; {BACK}"),
+        (ClusterVersion(1, 2), ""),  # of a new cluster, which uses it in a moment
+        (ClusterVersion(1, 2, hold=VersionHold(2, 90_000_000)), "cluster version 1; version 2 is held back by "
+         "timeouts.downgrade_window_ms for 25h more: until it is enabled, nodes can be rolled back to their previous "
+         "release; 'raftmq cluster upgrade' enables it now"),
+        (ClusterVersion(1, 2, hold=VersionHold(2, None, (1,), (3,))), "cluster version 1; version 2 is held back by "
+         "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is enabled, nodes can be "
+         "rolled back to their previous release; 'raftmq cluster upgrade' enables it now"),
+        (ClusterVersion(2, 2, (), (3,)),
+         "cluster version 2; the next version would wait for node 3 (not registered yet)"),
+    ],
+)  # fmt: skip
+def test_it_says_what_holds_the_cluster_version_back(version: ClusterVersion, line: str) -> None:
+    nodes = tuple(replace(node, max_cluster_version=2) for node in CLUSTER.nodes)
+    assert status_formatting.version_line(version, nodes) == line
+    shown = replace(GOOD, cluster=replace(CLUSTER, nodes=nodes, version=version))
+    assert line in " ".join(picture(shown).split())
+    told = status_formatting.as_json(shown)["version"]
+    assert isinstance(told, dict)
+    assert (told["version"], told["behind"], told["unheard"]) == (version.version, version.behind, version.unheard)
+
+
+def test_a_node_that_is_too_old_to_tell_the_version_is_shown_without() -> None:
+    assert "cluster version" not in picture(GOOD)
+    assert status_formatting.as_json(GOOD)["version"] is None
+
+
+def test_the_json_has_text_for_bytes() -> None:
+    document = status_formatting.as_json(GOOD)
+    assert document["health"] == "healthy"
+    replicas = document["replicas"]
+    assert isinstance(replicas, dict)
+    assert replicas["1"][0]["chain_hash"] == "0102"
+    assert replicas["1"][0]["lag"] == {"1": 0, "2": 0, "3": 1500}
+
+
+def test_a_node_that_does_not_answer_is_not_told_to_have_no_replicas() -> None:
+    told = status_formatting.as_json(replace(GOOD, replicas={1: (), 2: None}))["replicas"]
+    assert told == {"1": [], "2": None}

@@ -1,0 +1,90 @@
+"""Times and spans as the command line takes and tells them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+import pytest
+
+from raftmq.cli.time_options import meant_by, span, time_of
+from raftmq.core.records.batch import decode_records
+from tests.cli.conftest import Command
+from tests.client.fake_broker import FakeCluster
+
+
+@pytest.mark.parametrize(
+    ("milliseconds", "told"),
+    [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500 ms"), (0, "0 ms")],
+)
+def test_a_span_is_told_as_options_take_it(milliseconds: int, told: str) -> None:
+    assert span(milliseconds) == told
+
+
+@pytest.mark.parametrize(
+    ("digits", "told"),
+    [
+        ("20261219", "2026-12-19"),
+        ("20261219083000", "2026-12-19T08:30:00"),
+        ("1797897600", "2026-12-22T00:00:00Z"),
+        ("1797897600123", "2026-12-22T00:00:00Z"),
+        ("1797897600123456789", "2026-12-22T00:00:00Z"),
+        ("99999999", ""),
+        ("9223372036854775807", ""),
+        ("120", ""),
+    ],
+)
+def test_a_time_that_is_digits_alone_is_told_as_options_take_it(digits: str, told: str) -> None:
+    assert meant_by(digits) == told
+
+
+def test_milliseconds_are_no_date_of_centuries_ago() -> None:
+    """Python reads these as the 27th of January 1801, 12:34."""
+    with pytest.raises(ValueError, match="1801012731234"):
+        time_of("1801012731234", datetime.now(UTC), ahead=True)
+
+
+@pytest.fixture
+def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+    time.tzset()
+    yield
+    monkeypatch.undo()
+    time.tzset()
+
+
+@pytest.mark.usefixtures("berlin")
+@pytest.mark.parametrize(
+    ("local", "utc"),
+    [
+        ("2027-03-28T01:59:59", "00:59:59"),
+        ("2027-03-28T02:00", "01:00:00"),
+        ("2027-03-28T02:30", "01:00:00"),
+        ("2027-03-28T03:00", "01:00:00"),
+        ("2027-03-28T03:30", "01:30:00"),
+        ("2027-10-31T02:30", "00:30:00"),
+        ("2027-10-31T03:00", "02:00:00"),
+        ("2027-03-28T02:30Z", "02:30:00"),
+        ("9999-12-31", "23:00:00"),
+    ],
+)
+def test_a_time_that_clocks_leave_out_is_when_they_are_put_forward(local: str, utc: str) -> None:
+    """It was taken for one an hour before, and what was scheduled came early. Of two such times the first counts."""
+    assert time_of(local, datetime.now(UTC), ahead=True).strftime("%H:%M:%S") == utc
+
+
+async def test_what_is_so_far_from_now_is_counted_by_the_clock_of_the_cluster(
+    client_command: Command, cluster: FakeCluster
+) -> None:
+    """The sender's own was an hour behind, and what was to come in half an hour came at once."""
+    hour_ms, timeout_ms = 3_600_000, 60_000
+    cluster.time_ms = 1_700_000_000_000 + hour_ms  # an hour after all records of the fake were appended
+    (partition,) = cluster.create("orders")
+    sent = await client_command("produce", "orders", "--deliver-at", "1h", "--expires-at", "2h", stdin=b"later\n")
+    assert sent.code == 0
+    (record,) = decode_records(partition.batches[0].header, partition.batches[0].records)
+    assert 0 <= record.deliver_at_ms - cluster.time_ms - hour_ms < timeout_ms
+    assert 0 <= record.expires_at_ms - cluster.time_ms - 2 * hour_ms < timeout_ms
+    assert (await client_command("consume", "orders", "--from", "90m")).out == "later\n"
+    assert (await client_command("consume", "orders", "--from", "30m")).out == ""

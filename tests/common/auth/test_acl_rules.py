@@ -1,0 +1,179 @@
+"""Rules: what they allow, and that many of them cost no more than a few."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftmq.common.auth.acl_rules import (
+    ALL_OPERATIONS,
+    Operation,
+    Resource,
+    Rule,
+    Rules,
+    all_rules,
+    names,
+    rights,
+    with_rules,
+)
+from raftmq.common.auth.permissions import DECISIONS_MAX, NAME_CHARACTERS, Permissions
+from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
+from raftmq.core.metadata import acls
+from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import InvalidArgument, PreconditionFailed
+
+READ, WRITE, CREATE, DESCRIBE = (
+    int(operation) for operation in (Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE)
+)
+TOPIC, GROUP, CLUSTER = Resource.TOPIC, Resource.GROUP, Resource.CLUSTER
+
+
+def rules_of(*rules: Rule) -> Rules:
+    return with_rules({}, rules)
+
+
+def image_of(*rules: Rule) -> MetadataImage:
+    return MetadataImage().replay(RulesSet(rules))
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed"),
+    [
+        ((), 0),
+        ((Rule("billing", TOPIC, "orders", READ),), READ | DESCRIBE),
+        ((Rule("billing", TOPIC, "ord*", WRITE), Rule("*", TOPIC, "*", READ)), READ | WRITE | DESCRIBE),
+        ((Rule("billing", TOPIC, "orders*", WRITE),), WRITE | DESCRIBE),
+        ((Rule("billing", TOPIC, "orders.*", WRITE), Rule("billing", TOPIC, "order", WRITE)), 0),
+        ((Rule("other", TOPIC, "orders", READ), Rule("billing", GROUP, "orders", READ)), 0),
+        ((Rule("billing", TOPIC, "orders", READ | WRITE), Rule("*", TOPIC, "o*", deny=READ)), WRITE | DESCRIBE),
+        ((Rule("billing", TOPIC, "*", READ), Rule("billing", TOPIC, "orders", deny=READ)), 0),
+        ((Rule("billing", TOPIC, "*", READ), Rule("billing", TOPIC, "orders", deny=DESCRIBE)), READ),
+    ],
+)
+def test_what_billing_may_do_with_the_topic_orders(rules: tuple[Rule, ...], allowed: int) -> None:
+    assert rights(rules_of(*rules), "billing", TOPIC, "orders") == allowed
+
+
+def test_rules_are_added_up_and_taken_away_by_operation() -> None:
+    image = image_of(Rule("billing", TOPIC, "orders", READ))
+    for event in add_rules(image, [Rule("billing", TOPIC, "orders", WRITE), Rule("billing", TOPIC, "orders", CREATE)]):
+        image = image.replay(event)
+    assert all_rules(image.rules) == [Rule("billing", TOPIC, "orders", READ | WRITE | CREATE)]
+    assert add_rules(image, [Rule("billing", TOPIC, "orders", READ)]) == []
+    for event in remove_rules(image, [Rule("billing", TOPIC, "orders", READ | CREATE, deny=READ)]):
+        image = image.replay(event)
+    assert all_rules(image.rules) == [Rule("billing", TOPIC, "orders", WRITE)]
+    for event in remove_rules(image, [Rule("billing", TOPIC, "orders", ALL_OPERATIONS)]):
+        image = image.replay(event)
+    assert image.rules == {}
+    assert remove_rules(image, [Rule("billing", TOPIC, "orders", READ)]) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "field"),
+    [
+        (Rule("", TOPIC, "a", READ), "user"),
+        (Rule("a\n", TOPIC, "a", READ), "user"),
+        (Rule("a", TOPIC, "a*b", READ), "name"),
+        (Rule("a", TOPIC, "", READ), "name"),
+        (Rule("a", TOPIC, "team/*", READ), "name"),
+        (Rule("a", GROUP, "a*b", READ), "name"),
+        (Rule("a", TOPIC, "a" * 249 + "*", READ), "name"),
+        (Rule("a", CLUSTER, "a", READ), "name"),
+        (Rule("a", TOPIC, "a"), "allow"),
+        (Rule("a", TOPIC, "a", 64), "allow"),
+    ],
+)
+def test_a_rule_that_makes_no_sense_is_refused(rule: Rule, field: str) -> None:
+    for decide in (add_rules, remove_rules):
+        with pytest.raises(InvalidArgument) as refused:
+            decide(MetadataImage(), [rule])
+        assert refused.value.field == f"rules[0].{field}"
+
+
+def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acls, "RULES_MAX", 2)
+    image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
+    assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
+    with pytest.raises(PreconditionFailed, match="2 ACL rules"):
+        add_rules(image, [Rule("a", TOPIC, "b", WRITE)])
+
+
+def test_replay_agrees_with_a_plain_model() -> None:
+    """Any events in any order are replayed, and the rights are those that a look at every single rule gives."""
+    rng, rules, model = Random(7), rules_of(), dict[tuple[str, Resource, str], Rule]()
+    patterns = ["*", "a*", "ab*", "a", "ab", "abc", "b"]
+    for _ in range(300):
+        event = RulesSet(
+            tuple(
+                Rule(rng.choice("xy*"), rng.choice([TOPIC, GROUP]), rng.choice(patterns), *rng.choices(range(64), k=2))
+                if rng.random() < 0.7
+                else Rule(rng.choice("xy*"), TOPIC, rng.choice(patterns))
+                for _ in range(rng.randrange(4))
+            )
+        )
+        rules = with_rules(rules, event.rules)
+        model.update({rule.key: rule for rule in event.rules})
+        user, name = rng.choice("xyz"), rng.choice(["a", "ab", "abc", "b", "c"])
+        matching = [
+            rule
+            for rule in model.values()
+            if rule.user in (user, "*") and rule.resource is TOPIC
+            if rule.name == name or (rule.name.endswith("*") and name.startswith(rule.name[:-1]))
+        ]
+        left = 0
+        for operation in map(int, Operation):
+            if any(rule.allow & operation for rule in matching) and not any(rule.deny & operation for rule in matching):
+                left |= operation
+        if left and not any(rule.deny & DESCRIBE for rule in matching):
+            left |= DESCRIBE
+        assert rights(rules, user, TOPIC, name) == left
+    assert all_rules(rules) == sorted((rule for rule in model.values() if rule.allow | rule.deny), key=lambda r: r.key)
+
+
+def test_a_decision_looks_at_few_rules_of_many() -> None:
+    rules = rules_of(*(Rule("billing", TOPIC, f"topic-{number:05}*", READ) for number in range(10_000)))
+    looked_at = 0
+
+    class Counting(dict[tuple[Resource, str], Rule]):
+        def get(self, *key: object) -> Rule | None:  # type: ignore[override]
+            nonlocal looked_at
+            looked_at += 1
+            return super().get(*key)  # type: ignore[call-overload,no-any-return]
+
+    object.__setattr__(rules["billing"], "by_name", Counting(rules["billing"].by_name))
+    assert rights(rules, "billing", TOPIC, "topic-00007.eu") == READ | DESCRIBE
+    assert looked_at == 2
+
+
+def test_who_needs_no_rules_and_whom_none_helps() -> None:
+    permissions = Permissions(["admin"], lambda: rules_of(Rule("*", TOPIC, "*", READ)))
+    assert permissions.rights(NODE, TOPIC, "__groups") == ALL_OPERATIONS
+    assert permissions.rights(Caller.user("admin"), TOPIC, "__groups") == ALL_OPERATIONS
+    assert permissions.rights(ANONYMOUS, TOPIC, "orders") == 0
+    assert permissions.rights(Caller.user("billing"), TOPIC, "orders") == READ | DESCRIBE
+    assert permissions.rights(Caller.user("billing"), TOPIC, "__groups") == 0
+
+
+def test_a_decision_holds_until_the_rules_change() -> None:
+    rules = rules_of(Rule("billing", TOPIC, "orders", READ))
+    permissions, billing = Permissions([], lambda: rules), Caller.user("billing")
+    assert permissions.rights(billing, TOPIC, "orders") == READ | DESCRIBE
+    rules = with_rules(rules, [Rule("billing", TOPIC, "orders", WRITE)])
+    assert permissions.rights(billing, TOPIC, "orders") == WRITE | DESCRIBE
+    for number in range(DECISIONS_MAX + 10):
+        permissions.rights(billing, TOPIC, str(number))
+    assert len(permissions._decisions) <= DECISIONS_MAX
+    permissions.rights(billing, TOPIC, "x" * 10_000_000)
+    assert max(len(name) for _, _, name in permissions._decisions) == NAME_CHARACTERS
+
+
+def test_operations_in_words() -> None:
+    assert names(READ | WRITE | DESCRIBE) == ["read", "write", "describe"]
+
+
+@pytest.mark.parametrize("name", ["team/billing", "prices@eu", "daily report", "büro", "shop:*", "*"])
+def test_rules_name_groups_as_kafkas_clients_call_them(name: str) -> None:
+    assert add_rules(MetadataImage(), [Rule("a", GROUP, name, READ)])

@@ -1,0 +1,50 @@
+"""Producer ids: of one user each, without a list of who has which."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.auth.principals import Caller
+from raftmq.common.auth.producer_id_ownership import ProducerOwners
+from raftmq.errors import ClusterTooOld, NotReady, PermissionDenied
+
+BILLING, OTHER = Caller.user("billing"), Caller.user("other")
+
+
+class Cluster:
+    def __init__(self, secret: bytes = b"", error: Exception | None = None) -> None:
+        self.secret = secret
+        self.error = error
+
+    async def ensure(self, _timeout_ms: int) -> None:
+        if self.error is not None:
+            raise self.error
+        self.secret = b"of the cluster"
+
+    @property
+    def owners(self) -> ProducerOwners:
+        return ProducerOwners(lambda: self.secret, self.ensure)
+
+
+async def test_ids_in_a_row_are_those_of_one_user_at_every_node() -> None:
+    cluster = Cluster()
+    first = await cluster.owners.own(BILLING, 7)
+    assert first + 1 == await cluster.owners.own(BILLING, 8)
+    assert first < 2**53
+    for producer in (first, first + 1_000):
+        cluster.owners.check(BILLING, producer, "f")
+        with pytest.raises(PermissionDenied) as refused:
+            cluster.owners.check(OTHER, producer, "f")
+        assert refused.value.field == "f"
+
+
+async def test_an_id_of_before_and_of_an_old_cluster_has_no_mark() -> None:
+    cluster = Cluster(error=ClusterTooOld("7"))
+    assert await cluster.owners.own(BILLING, 7) == 7
+    cluster.owners.check(OTHER, 7, "f")
+
+
+async def test_a_node_that_does_not_know_the_secret_yet_cannot_tell() -> None:
+    first = await Cluster().owners.own(BILLING, 7)
+    with pytest.raises(NotReady):
+        Cluster().owners.check(BILLING, first, "f")

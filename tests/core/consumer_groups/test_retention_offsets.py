@@ -1,0 +1,63 @@
+"""How far the slowest group is, partition by partition."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import Offset
+from raftmq.core.consumer_groups.commands import Commit, DeleteGroup
+from raftmq.core.consumer_groups.retention_offsets import LEFT, NOBODY, Consumers, consumers_of, joined
+from raftmq.core.consumer_groups.types import Position, TopicPartition
+from tests.core.consumer_groups.build import ORDERS, Log, joining, key
+
+OTHER = 8
+
+
+def committed(*positions: tuple[TopicPartition, int]) -> Commit:
+    return Commit("", 0, tuple((at, Position(offset)) for at, offset in positions))
+
+
+def test_the_slowest_group_counts_and_one_that_reads_without_committing_is_told_of() -> None:
+    log = Log()
+    log.do(committed((key(0), 5), (key(1), 9), (key(0, OTHER), 1)), group="fast")
+    log.do(committed((key(0), 3)), group="slow")
+    groups = log.machine.groups.values()
+    assert consumers_of(groups, {ORDERS.topic_id}) == {
+        key(0): Consumers(3, False, "slow"),
+        key(1): Consumers(9, False, "fast"),
+    }
+    log.do(joining("m"), group="slow")
+    assert consumers_of(groups, {ORDERS.topic_id}) == {
+        key(0): Consumers(3, False, "slow"),
+        key(1): Consumers(9, True, "fast"),
+        key(2): Consumers(None, True),
+        key(3): Consumers(None, True),
+    }
+    assert consumers_of(groups, {OTHER}) == {key(0, OTHER): Consumers(1, False, "fast")}
+    assert consumers_of(groups, set()) == {}
+
+
+def test_a_group_whose_members_read_other_topics_is_not_behind_and_keeps_its_offset() -> None:
+    log = Log()
+    log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
+    log.do(committed((key(1, OTHER), 7)), group="slow")
+    names = {ORDERS.topic_id: ORDERS.name, OTHER: "other"}
+    before = consumers_of(log.machine.groups.values(), names, names)
+    assert before[key(0, OTHER)] == Consumers(3, False, "left"), "it may come back: it has no members"
+    log.do(joining("m"), group="left")
+    found = consumers_of(log.machine.groups.values(), names, names)
+    assert found[key(0, OTHER)] == Consumers(3, slowest=LEFT)
+    assert found[key(1, OTHER)] == Consumers(3, False, "slow", Offset(7))
+
+
+def test_a_group_that_is_deleted_does_not_count() -> None:
+    log = Log()
+    log.do(committed((key(0), 5)), group="fast")
+    log.do(committed((key(0), 3)), group="slow")
+    log.do(DeleteGroup(), group="slow")
+    assert consumers_of(log.machine.groups.values(), {ORDERS.topic_id}) == {key(0): Consumers(5, False, "fast")}
+
+
+def test_of_two_coordinators_the_lower_one_counts() -> None:
+    assert joined(NOBODY, NOBODY) == NOBODY
+    assert joined(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
+    assert joined(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")
+    assert joined(Consumers(4, False, "b"), Consumers(4, False, "a")) == Consumers(4, False, "b")

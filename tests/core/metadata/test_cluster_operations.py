@@ -1,0 +1,82 @@
+"""Operations that meet: what one of them brings to a node, the others know of."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import GroupId, NodeId
+from raftmq.core.metadata import cluster_operations, nodes, topics
+from raftmq.core.metadata.events import MoveBegun
+from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord
+from raftmq.core.metadata.topics import CreateTopic
+from raftmq.errors import PreconditionFailed
+from tests.support.metadata.decisions import POLICY, cluster, registration, replayed
+
+SOURCE, TARGET = NodeId(1), NodeId(4)
+
+
+def partition(image: MetadataImage) -> PartitionRecord:
+    return image.topics["orders"].partitions[0]
+
+
+def draining(image: MetadataImage) -> OperationRecord:
+    return image.running()[-1]
+
+
+@pytest.fixture
+def moving() -> MetadataImage:
+    """Five nodes; a replica moves from node 1 to node 4, which holds none yet."""
+    image = cluster(5)
+    image = replayed(image, topics.create_topic(image, CreateTopic("orders", partitions=1), POLICY))
+    assert TARGET not in {replica.node for replica in partition(image).replicas}
+    in_sync = {partition(image).group: [NodeId(1), NodeId(2), NodeId(3)]}
+    return replayed(image, cluster_operations.move_replica(image, "orders", 0, SOURCE, TARGET, in_sync, 1))
+
+
+def drained(image: MetadataImage) -> MetadataImage:
+    in_sync = {partition(image).group: [NodeId(1), NodeId(2), NodeId(3)]}
+    return replayed(image, cluster_operations.drain_node(image, TARGET, in_sync, 2))
+
+
+def next_moves(image: MetadataImage) -> list[MoveBegun]:
+    moves = cluster_operations.next_moves(image, draining(image))
+    return [move for move in moves if isinstance(move, MoveBegun)]
+
+
+def test_a_drain_waits_for_the_replica_that_is_being_moved_to_the_node_and_moves_it_on(moving: MetadataImage) -> None:
+    image = drained(moving)
+    assert cluster_operations.left(image, draining(image)), "it is not over before that one has gone too"
+    assert not cluster_operations.next_moves(image, draining(image))
+    image = replayed(image, cluster_operations.moved(image, partition(image).group))
+    (begun,) = next_moves(image)
+    assert begun.source.node == TARGET
+    assert begun.target.node in (1, 5)
+
+
+def test_a_node_is_not_removed_while_a_replica_is_being_moved_to_it(moving: MetadataImage) -> None:
+    image = drained(moving)
+    image = replayed(image, cluster_operations.ended(image, draining(image).id, 3))
+    with pytest.raises(PreconditionFailed, match="holds or is receiving"):
+        cluster_operations.remove_node(image, TARGET, 4)
+    image = replayed(image, cluster_operations.abandoned(image, partition(image).group))
+    assert cluster_operations.remove_node(image, TARGET, 5)
+
+
+def in_sync(image: MetadataImage) -> dict[GroupId, list[NodeId]]:
+    return {
+        partition.group: [replica.node for replica in partition.replicas]
+        for topic in image.topics.values()
+        for partition in topic.partitions
+    }
+
+
+def test_a_partition_that_no_live_node_can_take_holds_up_no_other() -> None:
+    image = cluster(4)
+    for name, replicas in (("everywhere", 4), ("orders", 2)):
+        image = replayed(image, topics.create_topic(image, CreateTopic(name, 4, replicas), POLICY))
+    image = replayed(image, [registration(5)])
+    image = replayed(image, cluster_operations.drain_node(image, SOURCE, in_sync(image), 1))
+    image = replayed(image, nodes.set_fenced(image, NodeId(5), True))
+    begun = next_moves(image)
+    assert begun, "two of these have a node that is live and free"
+    assert {image.groups[move.group][0] for move in begun} == {"orders"}

@@ -1,0 +1,197 @@
+"""The cluster version: nothing is proposed that a member does not support."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
+from raftmq.core.metadata import feature_gates
+from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.events import (
+    ClusterVersionRaised,
+    Event,
+    NodeFenced,
+    OperationKind,
+    OperationStarted,
+    PartitionsAdded,
+    TopicAltered,
+    TopicCreated,
+)
+from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeDeleted, ExchangeKind
+from raftmq.core.metadata.feature_gates import Hold, VersionStatus
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.quota import ClientQuotaDeleted
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.errors import ClusterTooOld, NotReady
+from raftmq.settings import QueueSettings, TopicSettings
+from tests.support.metadata.decisions import registration, replayed, replica
+
+MEMBERS = [replica(1), replica(2)]
+EXCHANGE = ExchangeDeclared("events", ExchangeKind.FANOUT, "")
+CREATED = TopicCreated(1, "orders", 3, (), TopicSettings(2, 1024))
+ALTERED = TopicAltered(1, TopicSettings(2, 1024))
+LIMITED = TopicSettings(2, 1024, max_depth_records=1)
+NEW_DISK = ReplicaId(NodeId(3), StoreId(99))
+
+
+def nodes(*versions: int) -> MetadataImage:
+    return replayed(
+        MetadataImage(),
+        [registration(number, max_cluster_version=version) for number, version in enumerate(versions, start=1)],
+    )
+
+
+@pytest.mark.parametrize(
+    ("event", "version"),
+    [
+        (NodeFenced(NodeId(1)), 1),
+        (CREATED, 1),
+        (ALTERED, 1),
+        (dataclasses.replace(CREATED, settings=LIMITED), 2),
+        (dataclasses.replace(ALTERED, settings=LIMITED), 2),
+        (dataclasses.replace(CREATED, settings=TopicSettings(2, 1024, sample_one_in=7)), 2),
+        (dataclasses.replace(ALTERED, settings=TopicSettings(2, 1024, sample_one_in=7)), 2),
+        (dataclasses.replace(CREATED, settings=TopicSettings(2, 1024, cleanup_policy="compact")), 10),
+        (dataclasses.replace(ALTERED, settings=TopicSettings(2, 1024, delete_retention_ms=0)), 10),
+        (dataclasses.replace(CREATED, kind=TopicKind.CONSUMER_GROUPS), 2),
+        (EXCHANGE, 2),
+        (ExchangeDeleted("events"), 2),
+        (BindingAdded("events", Binding(topic="orders")), 2),
+        (QueueGroupSet(1, 1, "workers", QueueSettings()), 2),
+        (QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1)), 5),
+        (QueueGroupSet(1, 1, "workers", QueueSettings(sample_one_in=7)), 5),
+        (QueueGroupDeleted(1), 2),
+        (ClientQuotaDeleted("somebody"), 2),
+        (RulesSet(()), 7),
+        (PartitionsAdded(1, (), 5), 8),
+    ],
+)
+def test_what_came_when(event: Any, version: int) -> None:
+    assert feature_gates.needed_for(event) == version
+
+
+def test_what_everybody_understands_is_proposed_and_raises_the_version_first_where_it_must() -> None:
+    image = nodes(2, 2)
+    assert feature_gates.allowed(image, MEMBERS, [CREATED]) == [CREATED]
+    decided: list[Event] = [CREATED, EXCHANGE]
+    assert feature_gates.allowed(image, MEMBERS, decided) == [ClusterVersionRaised(2), *decided]
+    assert feature_gates.allowed(image.replay(ClusterVersionRaised(2)), MEMBERS, decided) == decided
+
+
+def test_the_nodes_that_are_too_old_are_named() -> None:
+    with pytest.raises(ClusterTooOld, match="node 2, 3 does not support: upgrade it first") as refused:
+        feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
+    assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
+    assert not refused.value.retriable
+    assert feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
+
+
+def test_a_member_that_has_not_registered_yet_is_waited_for() -> None:
+    with pytest.raises(NotReady, match="node 2 has yet to register"):
+        feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
+    assert not feature_gates.common(nodes(2), MEMBERS)
+
+
+def test_the_version_rises_to_what_all_understand_and_never_falls() -> None:
+    assert not feature_gates.common(MetadataImage(), [])
+    assert not feature_gates.common(nodes(2, 1), MEMBERS)
+    assert feature_gates.common(nodes(2, 2), MEMBERS) == 2
+    assert not feature_gates.common(nodes(2, 2).replay(ClusterVersionRaised(2)), MEMBERS)
+    newer = feature_gates.CLUSTER_VERSION + 1
+    assert feature_gates.common(nodes(newer, newer), MEMBERS) == feature_gates.CLUSTER_VERSION
+
+
+# -- the way back ------------------------------------------------------------------------------------------------------
+
+WEEK, DAY = 7 * 86_400_000, 86_400_000
+WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
+
+
+def test_a_new_cluster_uses_at_once_what_its_nodes_understand() -> None:
+    image = nodes(6, 6)
+    assert feature_gates.hold(image, MEMBERS, WINDOWS, 0) is None
+    assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
+
+
+def test_after_an_upgrade_the_version_stays_for_the_longest_window_of_all_nodes() -> None:
+    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
+    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
+    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
+    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK) is None
+    half = nodes(6, 5).replay(ClusterVersionRaised(5))
+    assert feature_gates.hold(half, MEMBERS, WINDOWS, 0) is None
+
+
+def test_it_does_not_rise_by_itself_where_a_node_leaves_it_to_an_operator_or_is_away() -> None:
+    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
+    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
+        6, None, held_by=(NodeId(1),)
+    )
+    down = upgraded.replay(NodeFenced(NodeId(2)))
+    assert feature_gates.hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
+
+
+def test_nobody_ends_the_way_back_by_using_something_new() -> None:
+    upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
+    limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
+    with pytest.raises(ClusterTooOld, match=r"stays at 4 for now.*'raftmq cluster upgrade' raises it"):
+        feature_gates.allowed(upgraded, MEMBERS, [limited])
+    assert feature_gates.allowed(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
+
+
+def test_an_operator_raises_it_to_what_all_understand_and_no_further() -> None:
+    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
+    assert feature_gates.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
+    assert feature_gates.raised_to(5, upgraded, MEMBERS) == []
+    with pytest.raises(ClusterTooOld, match="node 1, 2 does not support"):
+        feature_gates.raised_to(7, upgraded, MEMBERS)
+
+
+# -- who holds it back -------------------------------------------------------------------------------------------------
+
+
+def test_a_node_that_is_away_counts_as_it_has_said() -> None:
+    image = nodes(3, 2, 3).replay(NodeFenced(NodeId(2)))
+    assert feature_gates.common(image, MEMBERS) == 2
+    raised = image.replay(ClusterVersionRaised(2))
+    assert not feature_gates.common(raised, MEMBERS)
+    assert feature_gates.standing(raised, MEMBERS) == VersionStatus(2, 3, (NodeId(2),), ())
+
+
+def test_a_node_that_was_removed_does_not_hold_it_back_though_it_votes_on() -> None:
+    members = [replica(1), replica(2), replica(3)]
+    image = nodes(3, 3, 1)
+    assert not feature_gates.common(image, members)
+    removed = image.replay(started(OperationKind.REMOVE_NODE, 3))
+    assert feature_gates.common(removed, members) == 3
+    assert feature_gates.standing(removed, members) == VersionStatus(1, 3, (), ())
+
+
+def test_a_node_under_the_number_of_a_removed_one_counts_once_it_has_registered() -> None:
+    removed = nodes(3, 3, 1).replay(started(OperationKind.REMOVE_NODE, 3))
+    again = removed.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
+    assert feature_gates.common(again, [*MEMBERS, NEW_DISK]) == 2
+    assert feature_gates.standing(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
+
+
+def test_a_replaced_disk_is_queried_again() -> None:
+    """What its node understood before says nothing of the process that runs there now."""
+    image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
+    assert not feature_gates.common(image, MEMBERS)
+    assert feature_gates.standing(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
+    with pytest.raises(NotReady, match="node 3 has yet to register"):
+        feature_gates.allowed(image, MEMBERS, [EXCHANGE])
+    image = image.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
+    assert feature_gates.common(image, MEMBERS) == 2
+
+
+def test_a_first_member_that_has_not_registered_is_told_of() -> None:
+    assert feature_gates.standing(nodes(2), MEMBERS) == VersionStatus(1, 2, (), (NodeId(2),))
+
+
+def started(kind: OperationKind, node: int, disk: ReplicaId | None = None) -> OperationStarted:
+    return OperationStarted(1, kind, NodeId(node), disk, GroupId(0), NodeId(0), "", 0, moves=0, wall_ms=1)

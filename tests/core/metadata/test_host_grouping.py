@@ -1,0 +1,214 @@
+"""Tests that no decision of the controller puts two replicas, or two voters, on one host."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
+from raftmq.common.process_layout import process_ids
+from raftmq.core.metadata import cluster_operations, feature_gates, nodes, topics
+from raftmq.core.metadata.balance import Measurements, plan_balance
+from raftmq.core.metadata.events import AssignmentChanged, ClusterVersionRaised, NodeFenced, NodeRegistered
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.placement import plan_voters
+from raftmq.core.metadata.topics import AlterTopic, CreateTopic
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.errors import ClusterTooOld, InvalidArgument, NotEnoughReplicas, NotReady, PreconditionFailed
+from tests.support.metadata.balance_plan import healthy, topic
+from tests.support.metadata.decisions import POLICY, registration, replayed, replica
+
+
+def process(node: int, rack: str = "") -> NodeRegistered:
+    return registration(node, parent=node % 1000 if node > 1000 else 0, rack=rack, max_cluster_version=13)
+
+
+def cluster(*processes: int, racks: str = "") -> MetadataImage:
+    """Register a host for each of `processes`, with that many processes. `racks` has a letter for each host."""
+    ids = [node for host, count in enumerate(processes, 1) for node in process_ids(host, count)]
+    return replayed(MetadataImage(), [process(node, racks and racks[node % 1000 - 1]) for node in ids])
+
+
+def create(image: MetadataImage, request: CreateTopic) -> MetadataImage:
+    return replayed(image, topics.create_topic(image, request, POLICY))
+
+
+def fence(image: MetadataImage, down: Iterable[int]) -> MetadataImage:
+    return replayed(image, [NodeFenced(NodeId(node)) for node in down])
+
+
+def is_apart(replicas: Iterable[ReplicaId]) -> bool:
+    return max(Counter(one.node % 1000 for one in replicas).values()) == 1
+
+
+def expect_apart(image: MetadataImage) -> None:
+    for _, partition in image.partitions():
+        assert is_apart(partition.replicas), partition
+        assert is_apart(partition.replicas_after), partition
+
+
+def drained(image: MetadataImage, node: int) -> MetadataImage:
+    number = image.next_operation_id
+    image = replayed(image, cluster_operations.drain_node(image, NodeId(node), healthy(image), 0))
+    while moves := cluster_operations.next_moves(image, image.operations[number]):
+        image = replayed(image, moves)
+        expect_apart(image)
+        for partition in image.moves_of(number):
+            image = replayed(image, cluster_operations.moved(image, partition.group))
+    assert not cluster_operations.left(image, image.operations[number])
+    return replayed(image, cluster_operations.ended(image, number, 0))
+
+
+def balanced(image: MetadataImage, rng: Random, size: int = 0) -> MetadataImage:
+    """Apply a balance plan with its moves in random order, and check the hosts after each."""
+    sizes = {group: rng.randint(0, size) for group in image.groups}
+    plan = plan_balance(image, Measurements(sizes, {}, dict.fromkeys(image.nodes, 10 * size)), healthy(image))
+    for move in rng.sample(plan.moves, len(plan.moves)):
+        found = image.partition(move.group)
+        assert found is not None
+        after = tuple(move.target if one == move.source else one for one in found[1].replicas)
+        assert is_apart(after), move
+        image = image.replay(AssignmentChanged(move.group, after))
+    return replayed(image, [AssignmentChanged(group, order) for group, order in plan.preferences.items()])
+
+
+def loads(image: MetadataImage) -> set[tuple[int, int]]:
+    assert image.loads.keys() == image.nodes.keys()
+    return {(load.replicas, load.leaders) for load in image.loads.values()}
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_random_decisions_keep_replicas_on_different_hosts(seed: int) -> None:
+    rng = Random(seed)
+    hosts = rng.randint(3, 6)
+    racks = rng.choice(("", "a" * hosts, "".join(rng.choices("abc", k=hosts))))
+    image = cluster(*(rng.randint(1, 4) for _ in range(hosts)), racks=racks)
+    image = replayed(image, topics.create_internal_topic(image, TopicKind.CONSUMER_GROUPS, 7))
+    image = create(image, CreateTopic("first", 6))
+    for step in range(12):
+        node = rng.choice(list(image.nodes))
+        with suppress(PreconditionFailed, NotEnoughReplicas):
+            match rng.randrange(7):
+                case 0 | 1:
+                    leader = rng.choice((0, node))
+                    image = create(image, CreateTopic(f"t{step}", rng.randint(1, 9), rng.randint(1, 3), leader=leader))
+                case 2:
+                    grown = AlterTopic("first", partitions=len(image.topics["first"].partitions) + 2)
+                    image = replayed(image, topics.alter_topic(image, grown, POLICY, 0, [node]))
+                case 3:
+                    image = fence(image, image.nodes.keys() & process_ids(node, rng.choice((1, 4))))
+                case 4 if not image.nodes[node].leaving:
+                    image = drained(image, node)
+                case 5:
+                    host = image.nodes[node].host_id
+                    image = image.replay(process(host + 1000 * (step + 4), image.nodes[host].rack))
+                case _:
+                    image = balanced(image, rng, rng.choice((0, 1 << 30)))
+        expect_apart(image)
+
+
+@pytest.mark.parametrize("racks", ["", "aaa", "abc"])
+def test_replicas_and_leaders_spread_evenly_over_the_processes(racks: str) -> None:
+    assert loads(create(cluster(4, 4, 4, racks=racks), CreateTopic("t", 24))) == {(6, 2)}
+
+
+@pytest.mark.parametrize("racks", ["", "abc"])
+def test_a_balance_gives_new_processes_their_share(racks: str) -> None:
+    image = create(cluster(1, 1, 1, racks=racks), CreateTopic("t", 24))
+    image = replayed(image, [process(node, one.rack) for node, one in cluster(4, 4, 4, racks=racks).nodes.items()])
+    assert loads(balanced(image, Random(0))) == {(6, 2)}
+
+
+def test_a_host_that_is_down_gets_its_replica_of_a_new_topic() -> None:
+    image = create(fence(cluster(2, 2, 2), [3, 1003]), CreateTopic("t", 4))
+    assert {replicas for replicas, _ in loads(image)} == {2}
+    with pytest.raises(NotEnoughReplicas):
+        create(fence(image, [2, 1002]), CreateTopic("u", 1))
+
+
+def test_processes_do_not_count_towards_the_replication_factor() -> None:
+    with pytest.raises(PreconditionFailed, match="only 2 are registered"):
+        create(cluster(4, 4), CreateTopic("t", 1, 3))
+
+
+def test_topics_that_ask_for_a_host_as_leader_spread_over_its_processes() -> None:
+    image = cluster(3, 3, 3)
+    for name in "abc":
+        image = create(image, CreateTopic(name, 1, leader=2))
+    assert {partition.replicas[0].node for _, partition in image.partitions()} == {2, 1002, 2002}
+
+
+def test_explicit_assignments_and_moves_must_use_different_hosts() -> None:
+    with pytest.raises(InvalidArgument, match="must be on different hosts"):
+        create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1001, 2]]))
+    image = create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1002, 3]]))
+    with pytest.raises(PreconditionFailed, match="node 2 shares its host with node 1002"):
+        cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(2), healthy(image), 0)
+    assert cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(1001), healthy(image), 0)
+
+
+def test_a_host_is_drained_returned_and_removed_as_a_unit() -> None:
+    image = drained(create(cluster(2, 2, 2, 2), CreateTopic("t", 8)), 4).replay(process(2004))
+    assert {node for node, known in image.nodes.items() if known.leaving} == {4, 1004, 2004}
+    assert not image.loads.keys() & {4, 1004}
+    with pytest.raises(PreconditionFailed, match="must be added first"):
+        cluster_operations.add_node(image, NodeId(1004), replica(1004), "peer", 1, 0)
+    returned = replayed(image, cluster_operations.add_node(image, NodeId(4), replica(4), "peer", 1, 0))
+    assert not any(known.leaving for known in returned.nodes.values())
+    removed = replayed(image, cluster_operations.remove_node(image, NodeId(4), 0))
+    assert removed.removed == {replica(4), replica(1004), replica(2004)}
+    with pytest.raises(PreconditionFailed, match="node 4 must be the main node of a host"):
+        nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
+
+
+def test_one_of_three_hosts_cannot_be_drained_but_one_of_its_processes_can() -> None:
+    image = create(cluster(2, 2, 2), CreateTopic("t", 4))
+    with pytest.raises(PreconditionFailed, match="only 2 nodes would remain"):
+        drained(image, 1)
+    assert drained(image, 1001).loads[NodeId(1)].replicas == 4
+
+
+def test_a_partition_that_restarts_empty_after_a_recovery_keeps_its_hosts_apart() -> None:
+    image = topic(cluster(2, 2, 2), "t", (1, 2, 3))
+    events = cluster_operations.give_up(image, [replica(1), replica(2), replica(3)], {GroupId(1): [replica(1002)]}, 0)
+    expect_apart(replayed(image, events))
+
+
+def test_a_process_keeps_its_host_when_its_disk_is_declared_lost() -> None:
+    image = cluster(2, 2, 2)
+    assert replayed(image, cluster_operations.give_up(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent == 1
+
+
+def test_a_repair_covers_the_processes_that_have_lost_their_disk() -> None:
+    image = create(cluster(3, 1, 1), CreateTopic("t", 3))
+    answered = {NodeId(1): replica(1)} | {NodeId(n): ReplicaId(NodeId(n), StoreId(7)) for n in (1001, 2001)}
+    image = replayed(image, cluster_operations.repair_host(image, NodeId(1), answered, healthy(image), 0))
+    assert [operation.node for operation in image.running()] == [1001, 2001]
+
+
+@pytest.mark.parametrize(("before", "after"), [({1, 2, 3}, {1, 2, 3}), ({1002}, {1, 1002, 3})])
+def test_each_host_has_at_most_one_voter(before: set[int], after: set[int]) -> None:
+    image = cluster(4, 4, 4)
+    everyone, voters = frozenset(known.id for known in image.nodes.values()), frozenset(map(replica, before))
+    membership = Membership(voters, learners=everyone - voters)
+    planned = plan_voters(image, membership, everyone, {}).target or membership
+    assert {voter.node for voter in planned.voters} == after
+
+
+def test_a_process_registers_after_its_host_and_never_changes_hosts() -> None:
+    with pytest.raises(NotReady, match="node 2 must register before"):
+        nodes.register_node(cluster(1), process(1002))
+    with pytest.raises(PreconditionFailed, match="must stay a process of node 1"):
+        nodes.register_node(cluster(2), replace(process(1001), parent=NodeId(0)))
+
+
+def test_a_process_cannot_register_while_nodes_can_be_downgraded() -> None:
+    image = cluster(1).replay(ClusterVersionRaised(12))
+    with pytest.raises(ClusterTooOld):
+        feature_gates.allowed(image, [replica(1)], nodes.register_node(image, process(1001)))

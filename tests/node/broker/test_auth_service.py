@@ -1,0 +1,313 @@
+"""Logins over the wire: the real client against real listeners, whose users are in a fake cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from grpc import aio
+
+import raftmq
+import raftmq.blocking
+from raftmq.client._net import login
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.sessions import LIFETIME_S
+from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.core.metadata.quota import ClientQuotaSet
+from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, QuotaExceeded, Unauthenticated
+from raftmq.node.broker.dispatch import dispatcher
+from raftmq.node.broker.dispatch.grpc_server import ClientServer
+from raftmq.node.broker.security.authentication_policy import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.broker.security.identity import Identification
+from raftmq.node.replica.partition_reader import Fetched
+from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc
+from tests.common.tls.files import write_client
+from tests.node.broker.cluster import Node, running
+
+PASSWORD = "right password"
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    async with running(1) as (started,):
+        yield started
+
+
+def client(node: Node, **who: Any) -> raftmq.Client:
+    return raftmq.connect(f"127.0.0.1:{node.port}", address_map=lambda *_: ("127.0.0.1", node.port), **who)
+
+
+async def test_a_user_signs_in_once_for_all_calls(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    logins: list[str] = []
+    talk = login.by_password
+    monkeypatch.setattr(login, "by_password", lambda *given: logins.append("") or talk(*given))
+    async with client(node) as anybody:
+        assert await anybody.users.who_am_i() == ""
+        await anybody.users.add("billing", PASSWORD)
+        assert await anybody.users.list() == ("billing",)
+        with pytest.raises(AlreadyExists):
+            await anybody.users.add("billing", PASSWORD)
+    async with client(node, user="billing", password=PASSWORD) as billing:
+        assert await asyncio.gather(*(billing.users.who_am_i() for _ in range(10))) == ["billing"] * 10
+        assert len(logins) == 1
+        # The session ends with the password: the client tries once more, and then tells why.
+        await billing.users.set_password("billing", "another password")
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
+            await billing.users.who_am_i()
+        assert len(logins) == 2
+
+
+async def test_the_blocking_client_signs_in_as_well(node: Node) -> None:
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+
+    def ask() -> str:
+        address = "127.0.0.1", node.port
+        with raftmq.blocking.connect(
+            f"127.0.0.1:{node.port}", address_map=lambda *_: address, user="billing", password=PASSWORD
+        ) as billing:
+            name: str = billing.sync.users.who_am_i()
+            return name
+
+    assert await asyncio.to_thread(ask) == "billing"
+
+
+async def test_who_cannot_sign_in(node: Node) -> None:
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+        with pytest.raises(NotFound):
+            await anybody.users.set_password("nobody", PASSWORD)
+        with pytest.raises(InvalidArgument, match="at least 8"):
+            await anybody.users.add("other", "short")
+    for name in ("billing", "nobody"):
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
+            async with client(node, user=name, password="wrong"):
+                pass
+
+
+async def test_a_password_may_change_if_a_function_gets_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(login, "NEW_PASSWORD_S", (0.0,) * 5)
+    # In this order: to sign in; the old one, no file for a moment, and the new one, after the old one was refused.
+    found = iter([PASSWORD, PASSWORD, None, "another password"])
+
+    def get_password() -> str:
+        if (password := next(found)) is None:
+            raise InvalidArgument("there is no file")
+        return password
+
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+        async with client(node, user="billing", password=get_password) as billing:
+            await anybody.users.set_password("billing", "another password")
+            assert await billing.users.who_am_i() == "billing"
+    assert next(found, "all were asked for") == "all were asked for"
+
+
+async def test_a_wrong_password_of_a_function_is_told_at_once(node: Node) -> None:
+    given = iter(["wrong", None])
+    for told in (Unauthenticated, InvalidArgument):
+        with pytest.raises(told, match=r"wrong|returned NoneType"):
+            async with client(node, user="billing", password=lambda: next(given)):
+                pass
+    assert next(given, "asked once each") == "asked once each"
+
+
+async def test_a_session_is_renewed_before_it_expires(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftmq.client._net.login.RENEW_AGAIN_S", 0.0)
+    monkeypatch.setattr("raftmq.client._net.login.RENEWED_AT", 0.01 / LIFETIME_S)
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+    async with client(node, user="billing", password=PASSWORD) as billing:
+        session = billing._pool._session
+        assert session is not None
+        first = session.metadata
+        async with asyncio.timeout(10):
+            while session.metadata is first:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert await billing.users.who_am_i() == "billing"
+
+
+async def test_whoever_has_a_token_ends_its_session(node: Node) -> None:
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+        async with client(node, user="billing", password=PASSWORD) as billing:
+            session = billing._pool._session
+            assert session is not None
+            shown = session.metadata
+            token = str(dict(shown or ())["authorization"]).removeprefix("Bearer ")
+            channel = anybody._metadata.channels()[0]
+            for given in (token, token, "none at all"):
+                await channel.call(channel.access.Logout, access_pb2.LogoutRequest(token=given), timeout_ms=5_000)
+            assert await billing.users.who_am_i() == "billing"
+            assert session.metadata != shown, "the session has logged in again"
+
+
+async def test_a_quota_is_that_of_the_user_whatever_the_client_id(node: Node) -> None:
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+    node.cluster.image = node.cluster.image.replay(ClientQuotaSet("billing", requests_per_s=1))
+    async with (
+        client(node, client_id="other") as other,
+        client(node, user="billing", password=PASSWORD, client_id="other") as billing,
+    ):
+        for who, refused in ((other, 0), (billing, 1)):
+            channel = who._metadata.channels()[0]
+            calls = [
+                channel.call(channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=5_000)
+                for _ in range(10)
+            ]
+            answers = await asyncio.gather(*calls, return_exceptions=True)
+            assert any(isinstance(answer, QuotaExceeded) for answer in answers) == bool(refused)
+
+
+async def test_a_long_poll_answers_no_user_who_was_deleted_meanwhile(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+        async with client(node, user="billing", password=PASSWORD) as billing:
+            assert await billing.users.who_am_i() == "billing"
+            session = billing._pool._session
+            assert session is not None
+
+            fetch = node.host.fetch
+
+            async def fetch_late(*asked: Any) -> Fetched:
+                await anybody.users.delete("billing")
+                return await fetch(*asked)
+
+            monkeypatch.setattr(node.host, "fetch", fetch_late)
+            request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)
+            with pytest.raises(aio.AioRpcError) as error:
+                await node.broker.Fetch(request, metadata=session.metadata)
+    assert error.value.code().name == "UNAUTHENTICATED"
+
+
+async def test_a_stream_ends_with_its_user(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatcher, "CALLERS_CHECKED_EVERY_S", 0.01)
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+        async with client(node, user="billing", password=PASSWORD) as billing:
+            await billing.users.who_am_i()
+            session = billing._pool._session
+            assert session is not None
+            stream = broker_pb2_grpc.BrokerStub(node.channel).ProduceStream(metadata=session.metadata)
+            await stream.write(broker_pb2.ProduceStreamRequest(correlation_id=1))
+            assert (await stream.read()).HasField("error")  # a result: the stream goes on
+            await anybody.users.delete("billing")
+            with pytest.raises(aio.AioRpcError) as end:
+                await stream.read()
+    assert end.value.code().name == "UNAUTHENTICATED"
+
+
+async def test_a_program_without_our_client(node: Node) -> None:
+    """A password over a plain connection is ignored where there are no permissions, as before there were users."""
+    stub = access_pb2_grpc.AccessStub(node.channel)
+    basic = "Basic " + base64.b64encode(b"billing:" + PASSWORD.encode()).decode()
+    answer = await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", basic),))
+    assert answer.user == ""
+    with pytest.raises(aio.AioRpcError, match="has not yet received"):
+        await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", "Bearer rmq1.AAAA"),))
+
+
+async def test_a_login_with_nothing_but_grpc(node: Node) -> None:
+    """What docs/grpc.md describes: SCRAM-SHA-256 by hand."""
+    async with client(node) as anybody:
+        await anybody.users.add("billing", PASSWORD)
+
+    call = access_pb2_grpc.AccessStub(node.channel).Login()
+    first = f"n=billing,r={secrets.token_urlsafe(18)}"
+    await call.write(access_pb2.LoginRequest(mechanism="SCRAM-SHA-256", data=f"n,,{first}".encode()))
+    challenge = (await call.read()).data.decode()
+    nonce, salt, iterations = (part[2:] for part in challenge.split(",")[:3])
+    salted = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), base64.b64decode(salt), int(iterations))
+    client_key = hmac.digest(salted, b"Client Key", "sha256")
+    last = f"c=biws,r={nonce}"
+    said = f"{first},{challenge},{last}".encode()
+    signature = hmac.digest(hashlib.sha256(client_key).digest(), said, "sha256")
+    proof = bytes(a ^ b for a, b in zip(client_key, signature, strict=True))
+    await call.write(access_pb2.LoginRequest(data=f"{last},p={base64.b64encode(proof).decode()}".encode()))
+    answer = await call.read()
+    server_signature = hmac.digest(hmac.digest(salted, b"Server Key", "sha256"), said, "sha256")
+    assert answer.data == b"v=" + base64.b64encode(server_signature)
+
+    metadata = (("authorization", f"Bearer {answer.session.token}"),)
+    answer = await access_pb2_grpc.AccessStub(node.channel).WhoAmI(access_pb2.WhoAmIRequest(), metadata=metadata)
+    assert answer.user == "billing"
+
+
+@asynccontextmanager
+async def without_certificates(authority: Authority) -> AsyncIterator[int]:
+    """The port of a node with permissions that asks for no certificate in the TLS handshake."""
+    own = authority.issue("node 1", ["localhost"], Use.NODE)
+    async with running(1, authorities=authority.certificate) as (node,):
+        node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+        credentials = grpc.ssl_server_credentials([(own.key, own.certificate)])
+        identification = Identification(node.calls.authenticator, has_tls=True, enforced=True)
+        server = ClientServer(
+            "127.0.0.1:0", node.calls, max_message_bytes=2**20, credentials=credentials, identification=identification
+        )
+        try:
+            yield await server.start()
+        finally:
+            await server.stop(0)
+
+
+async def test_a_certificate_signs_in_where_the_handshake_asks_for_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority.create("test")
+    admin = write_client(tmp_path / "admin.pem", authority, "admin")
+    (tmp_path / "ca.pem").write_bytes(authority.certificate)
+    async with without_certificates(authority) as port:
+
+        def connect(tls: Path, **who: str) -> raftmq.Client:
+            return raftmq.connect(f"localhost:{port}", address_map=lambda *_: ("localhost", port), tls=tls, **who)
+
+        async with connect(admin) as client:
+            assert await client.users.who_am_i() == "admin"
+            await client.users.add("billing", PASSWORD)
+        with pytest.raises(Unauthenticated, match="requires authentication"):
+            async with connect(tmp_path / "ca.pem"):
+                pass
+        async with connect(tmp_path / "ca.pem", user="billing", password=PASSWORD) as client:
+            assert await client.users.who_am_i() == "billing"
+            with pytest.raises(PermissionDenied):
+                await client.users.delete("billing")
+            await client.users.set_password("billing", PASSWORD + "2")  # the own one
+        # The environment counts with TLS.
+        (tmp_path / "password").write_text(f"{PASSWORD}2\n")
+        monkeypatch.setenv("RAFTMQ_USER", "billing")
+        monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", str(tmp_path / "password"))
+        async with connect(tmp_path / "ca.pem") as client:
+            assert await client.users.who_am_i() == "billing"
+        basic = base64.b64encode(f"billing:{PASSWORD}2".encode()).decode()
+        trusted = grpc.ssl_channel_credentials(authority.certificate)
+        async with aio.secure_channel(f"localhost:{port}", trusted) as channel:
+            stub, metadata = access_pb2_grpc.AccessStub(channel), (("authorization", f"Basic {basic}"),)
+            assert (await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=metadata)).user == "billing"
+
+
+@pytest.mark.parametrize(
+    "given, field",
+    [
+        ({"user": "billing"}, "password"),
+        ({"password": "p"}, "user"),
+        ({"token": "t"}, "token"),
+        ({"token": "t", "user": "billing"}, "token"),
+    ],
+)
+def test_parameters_that_do_not_fit(given: dict[str, str], field: str) -> None:
+    with pytest.raises(InvalidArgument) as error:
+        raftmq.connect("127.0.0.1:1", **given)  # type: ignore[arg-type]
+    assert error.value.field == field

@@ -1,0 +1,93 @@
+"""Groups that have read a topic read the partitions that it gets later from their first record on, whatever they say
+of where a new group is to begin."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftmq.core.consumer_groups.commands import Commit, Leave, SetClassic, classic_from_proto
+from raftmq.core.consumer_groups.types import Position, TopicPartition
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.internal.v1 import groups_pb2
+from raftmq.node.coordinator.new_partition_offsets import LATE_MS
+from tests.node.broker.fakes import image_of, topic_record
+from tests.support.coordinator.coordinator import AT, ORDERS, Setting, setting
+
+__all__ = ["setting"]
+
+
+def grown(added_ms: int, partitions: int = 3) -> MetadataImage:
+    """`ORDERS` with more partitions."""
+    topic = topic_record("orders", list(range(1, partitions + 1)))
+    added = [replace(partition, added_ms=added_ms) for partition in topic.partitions[2:]]
+    return image_of(replace(topic, partitions=(*topic.partitions[:2], *added)))
+
+
+def offsets(setting: Setting) -> dict[int, int]:
+    group = setting.coordinator.group(AT, "g")
+    return {key.partition: committed.position.offset for key, committed in sorted(group.offsets.items())}
+
+
+async def commit(setting: Setting, *partitions: int, member: str = "", epoch: int = 0) -> None:
+    positions = tuple((TopicPartition(ORDERS.topic_id, number), Position(5)) for number in partitions)
+    await setting.coordinator.change(AT, "g", Commit(member, epoch, positions), 5_000)
+
+
+async def test_members_are_assigned_a_new_partition_with_the_offset_at_which_to_begin(setting: Setting) -> None:
+    await setting.beat(AT, "a")
+    setting.image = grown(setting.clock.wall_ms())
+    await setting.look()
+    assert await setting.beat(AT, "a", 1, 0, 1) == (2, [0, 1, 2])
+    assert offsets(setting) == {2: 0}
+    setting.image = image_of(ORDERS)  # of a coordinator that has yet to hear of it
+    await setting.look()
+    assert await setting.beat(AT, "a", 2, 0, 1, 2) == (2, [0, 1, 2])
+
+
+async def test_so_is_who_joins_before_the_coordinator_has_looked(setting: Setting) -> None:
+    await setting.beat(AT, "a")
+    setting.image = grown(setting.clock.wall_ms())
+    await setting.beat(AT, "b")
+    assert offsets(setting) == {2: 0}
+
+
+async def test_a_group_without_members_begins_there_too(setting: Setting) -> None:
+    await setting.beat(AT, "a")
+    await commit(setting, 0, 1, member="a", epoch=1)
+    await setting.coordinator.change(AT, "g", Leave("a"), 5_000)
+    setting.image = grown(setting.clock.wall_ms())
+    await setting.beat(AT, "b")
+    assert offsets(setting) == {0: 5, 1: 5, 2: 0}
+
+
+@pytest.mark.parametrize("has_members", [False, True])
+async def test_and_one_whose_members_speak_kafkas_protocol(setting: Setting, has_members: bool) -> None:
+    if has_members:
+        members = [groups_pb2.ClassicMember(member_id="k")]
+        classic = classic_from_proto(groups_pb2.ClassicGroup(generation=3, members=members))
+        await setting.coordinator.change(AT, "g", SetClassic(classic), 5_000)
+    await commit(setting, 0, 1, member="k" if has_members else "", epoch=3 * has_members)
+    setting.image = grown(setting.clock.wall_ms(), partitions=4)
+    await setting.look()
+    assert offsets(setting) == {0: 5, 1: 5, 2: 0, 3: 0}
+    entries = setting.coordinator.proposals.entries
+    await setting.look()
+    assert setting.coordinator.proposals.entries == entries
+
+
+async def test_younger_groups_and_those_that_read_some_partitions_are_left_alone(setting: Setting) -> None:
+    setting.image = grown(max(1, setting.clock.wall_ms() - LATE_MS))
+    await commit(setting, 0, 1)
+    await setting.look()
+    assert offsets(setting) == {0: 5, 1: 5}
+    setting.image = grown(setting.clock.wall_ms() + 1, partitions=4)
+    await setting.look()
+    assert offsets(setting) == {0: 5, 1: 5, 2: 0, 3: 0}
+    await setting.coordinator.change(
+        AT, "h", Commit("", 0, ((TopicPartition(ORDERS.topic_id, 0), Position(1)),)), 5_000
+    )
+    setting.image = grown(setting.clock.wall_ms() + 1, partitions=5)
+    await setting.look()
+    assert len(setting.coordinator.group(AT, "h").offsets) == 1

@@ -1,0 +1,311 @@
+"""Which data directories can be opened, and the errors for the others."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from raftmq.common.ids import NodeId, StoreId
+from raftmq.node.io_interfaces import PutReplica, StorageRefused
+from raftmq.node.storage import data_directory, startup_verification
+from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.storage.rocksdb_wrapper import Database
+from raftmq.node.storage.sync_checkpoint import read_marker
+from raftmq.node.storage.verify import verify
+from tests.node.storage.build import NODE, row
+from tests.support.storage.rocks_store import abandon
+
+OPEN = "import sys; from raftmq.node.storage.rocksdb_store import RocksStore; RocksStore(sys.argv[1], node=1).close()"
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "deep" / "data"
+
+
+def opened(path: Path) -> StoreId:
+    """Open the directory once; whose it is."""
+    store = RocksStore(path, node=NODE)
+    store.close()
+    assert not store.identity.suspect
+    return store.identity.store_id
+
+
+def mode(path: Path) -> int:
+    return path.stat().st_mode & 0o777
+
+
+@pytest.mark.parametrize("umask", [0o000, 0o022, 0o277])
+def test_the_directory_is_private_whatever_the_umask(path: Path, umask: int) -> None:
+    before = os.umask(umask)
+    try:
+        RocksStore(path, node=NODE).close()
+    finally:
+        os.umask(before)
+    assert mode(path) == 0o700
+    assert mode(path / "marker") & 0o077 == 0
+
+
+def test_an_empty_directory_is_taken_and_made_private(path: Path) -> None:
+    path.mkdir(parents=True)
+    path.chmod(0o755)
+    (path / "lost+found").mkdir()
+    RocksStore(path, node=NODE).close()
+    assert mode(path) == 0o700
+
+
+@pytest.mark.parametrize("given", [0o755, 0o750, 0o2770, 0o777, 0o500, 0o600])
+def test_a_directory_whose_mode_was_changed_is_closed_again(path: Path, given: int) -> None:
+    """As systemd does to the directory of `StateDirectory=` before each start, and others do by mistake."""
+    identity = opened(path)
+    for _ in range(2):
+        path.chmod(given)
+        with capture_logs() as lines:
+            assert opened(path) == identity
+        assert path.stat().st_mode & 0o7777 == 0o700
+        warned = [line["mode"] for line in lines if line["log_level"] == "warning"]
+        assert warned == ([f"{given:04o}"] if given & 0o077 else [])
+
+
+def test_a_volume_that_was_given_to_a_group_opens_again(path: Path) -> None:
+    """As Kubernetes does for `fsGroup` before each start."""
+    identity = opened(path)
+    for child in [path, *path.rglob("*")]:
+        child.chmod(child.stat().st_mode | (0o2770 if child.is_dir() else 0o660))
+    assert opened(path) == identity
+
+
+def test_what_lost_the_mode_bits_of_its_owner_gets_them_back(path: Path) -> None:
+    identity = opened(path)
+    for child in reversed([path, *sorted(path.rglob("*"))]):
+        child.chmod(0)
+    assert opened(path) == identity
+    assert all(child.stat().st_mode & 0o600 == 0o600 for child in path.rglob("*"))
+
+
+def test_a_file_system_without_modes_is_no_reason_to_start_only_once(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identity = opened(path)
+    path.chmod(0o777)
+    monkeypatch.setattr(os, "fchmod", lambda *_: None)
+    with capture_logs() as lines:
+        assert opened(path) == identity
+    assert [(line["mode"], line["now"]) for line in lines] == [("0777", "0777")]
+
+
+OTHER_USER = 12_345
+
+
+@pytest.fixture
+def owners(monkeypatch: pytest.MonkeyPatch) -> dict[Path, int]:
+    """Give paths to other users here: only root could really do so."""
+    given: dict[Path, int] = {}
+    monkeypatch.setattr(data_directory, "_owner", lambda path: given.get(path, os.lstat(path).st_uid))
+    return given
+
+
+def test_a_volume_whose_root_belongs_to_another_user_is_worked_in(path: Path, owners: dict[Path, int]) -> None:
+    (path / "lost+found").mkdir(parents=True)
+    path.chmod(0o2775)
+    owners[path] = OTHER_USER
+    identity = opened(path)
+    assert opened(path) == identity
+    assert path.stat().st_mode & 0o7777 == 0o2775
+    assert mode(path / "data") == 0o700
+    assert {child.name for child in path.iterdir()} == {"lost+found", "data"}
+    assert opened(path / "data") == identity, "whoever names the directory inside gets the same one"
+    assert verify(path).identity is not None
+    del owners[path]
+    assert opened(path) == identity, "the volume has got another owner meanwhile"
+
+
+def test_a_place_of_somebody_else_is_no_volume(path: Path, owners: dict[Path, int]) -> None:
+    path.mkdir(parents=True)
+    path.chmod(0o777)
+    (path / "thesis.tex").write_text("do not touch")
+    owners[path] = OTHER_USER
+    with pytest.raises(StorageRefused, match=r"thesis\.tex"):
+        RocksStore(path, node=NODE)
+    assert [child.name for child in path.iterdir()] == ["thesis.tex"]
+
+
+def test_a_data_directory_of_another_user_is_not_passed_over_for_an_empty_one(
+    path: Path, owners: dict[Path, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened(path)
+    path.chmod(0o777)
+    owners[path] = OTHER_USER
+    monkeypatch.setattr(os, "geteuid", lambda: OTHER_USER + 1)
+    with pytest.raises(StorageRefused, match="belongs to user"):
+        RocksStore(path, node=NODE)
+    assert not (path / "data").exists()
+
+
+def test_what_others_put_into_an_open_directory_is_refused(path: Path, owners: dict[Path, int]) -> None:
+    opened(path)
+    path.chmod(0o777)
+    planted = path / "db" / "CURRENT"
+    owners[planted] = OTHER_USER
+    with pytest.raises(StorageRefused, match=f"{planted} belongs to user {OTHER_USER}"):
+        RocksStore(path, node=NODE)
+
+
+def test_a_directory_with_something_else_in_it_is_refused_and_left_alone(path: Path) -> None:
+    path.mkdir(parents=True)
+    (path / "thesis.tex").write_text("do not touch")
+    with pytest.raises(StorageRefused, match=r"thesis\.tex"):
+        RocksStore(path, node=NODE)
+    assert [child.name for child in path.iterdir()] == ["thesis.tex"]
+
+
+def test_links_are_refused(path: Path, tmp_path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    link = tmp_path / "link"
+    link.symlink_to(path)
+    with pytest.raises(StorageRefused, match="not a symbolic link"):
+        RocksStore(link, node=NODE)
+    (path / "db").rename(tmp_path / "elsewhere")
+    (path / "db").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(StorageRefused, match="symbolic link"):
+        RocksStore(path, node=NODE)
+
+
+def test_a_file_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(StorageRefused, match="data directory"):
+        RocksStore(tmp_path / "file", node=NODE)
+
+
+def test_the_directory_of_another_node_is_refused(path: Path) -> None:
+    store = RocksStore(path, node=NODE)
+    store.close()
+    with pytest.raises(StorageRefused, match="data directory of node 1, not of node 2"):
+        RocksStore(path, node=NodeId(2))
+    again = RocksStore(path, node=NODE)
+    assert again.identity.boot_count == store.identity.boot_count + 1
+    again.close()
+
+
+def test_a_directory_in_use_is_refused(path: Path) -> None:
+    store = RocksStore(path, node=NODE)
+    with pytest.raises(StorageRefused, match="in use by a running process"):
+        RocksStore(path, node=NODE)
+    child = subprocess.run([sys.executable, "-c", OPEN, str(path)], capture_output=True, text=True, check=False)
+    assert child.returncode != 0
+    assert "in use by a running process" in child.stderr
+    store.close()
+    subprocess.run([sys.executable, "-c", OPEN, str(path)], check=True)
+
+
+def edit_identity(path: Path, value: bytes | None) -> None:
+    database = Database(path / "db", Tuning(), create=False)
+    batch = database.batch()
+    if value is None:
+        batch.delete(Family.NODE, IDENTITY_KEY)
+    else:
+        batch.put(Family.NODE, IDENTITY_KEY, value)
+    database.write(batch)
+    database.close()
+
+
+def test_another_format_is_refused(path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    edit_identity(path, b"\0\2 something newer")
+    with pytest.raises(StorageRefused, match="has format 2, but this version reads 1"):
+        RocksStore(path, node=NODE)
+
+
+def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(path: Path) -> None:
+    """The error names the group and the remedy. Nothing is changed, so the row can still be repaired."""
+    store = RocksStore(path, node=NODE)
+    store.write([PutReplica(row())])
+    store.sync()
+    store.close()
+    database = Database(path / "db", Tuning(), create=False)
+    batch = database.batch()
+    batch.put(Family.RAFT, group_key(row().group), b"\xff nothing of ours")
+    database.write(batch)
+    database.close()
+    for _ in range(2):
+        with pytest.raises(StorageRefused, match=f"group {row().group}.*empty disk.*repair-node {NODE}"):
+            RocksStore(path, node=NODE)
+
+
+def test_a_database_that_forgot_its_name_is_refused(path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    edit_identity(path, None)
+    with pytest.raises(StorageRefused, match="has no node identity"):
+        RocksStore(path, node=NODE)
+
+
+def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    (path / "db").rename(tmp_path / "gone")
+    with pytest.raises(StorageRefused, match="no database"):
+        RocksStore(path, node=NODE)
+    assert not (path / "db").exists()
+
+
+def test_a_database_without_its_current_file_is_rejected_and_not_recreated(path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    (path / "db" / "CURRENT").unlink()
+    with pytest.raises(StorageRefused, match="cannot be opened"):
+        RocksStore(path, node=NODE)
+    assert not (path / "db" / "CURRENT").exists()
+
+
+class Crash(BaseException):
+    """The process ends here."""
+
+
+def crash(*_: object, **__: object) -> None:
+    raise Crash
+
+
+@pytest.mark.parametrize("step", ["Database", "read_replicas", "first_mark"])
+def test_a_first_open_that_was_cut_short_goes_on(path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(startup_verification, step, crash)
+        with pytest.raises(Crash):
+            RocksStore(path, node=NODE)
+    promised, _ = read_marker(path / "marker")
+    store = RocksStore(path, node=NODE)
+    assert store.identity.store_id == promised
+    assert not store.identity.suspect
+    assert store.identity.boot_count in (1, 2)
+    store.close()
+
+
+def test_a_refused_open_leaves_the_directory_unlocked(path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    for _ in range(3):
+        with pytest.raises(StorageRefused):
+            RocksStore(path, node=NodeId(2))
+    RocksStore(path, node=NODE).close()
+
+
+def test_the_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> None:
+    store = RocksStore(path, node=NODE)
+    identity = store.identity
+    abandon(store)
+    for file in (path / "db").glob("*.log"):
+        file.unlink()
+    again = RocksStore(path, node=NODE)
+    assert again.identity.store_id == identity.store_id
+    assert again.identity.boot_count == 2
+    again.close()
+
+
+def test_a_partly_written_marker_is_not_a_foreign_file(path: Path) -> None:
+    RocksStore(path, node=NODE).close()
+    (path / "marker.new").write_bytes(b"half")
+    RocksStore(path, node=NODE).close()
+    assert not (path / "marker.new").exists()

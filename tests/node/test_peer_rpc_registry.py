@@ -1,0 +1,37 @@
+"""The table that routes the calls of other nodes to their handlers."""
+
+import pytest
+
+from raftmq.errors import InvalidArgument, Unimplemented
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.peer_rpc_registry import PeerMethods
+
+
+async def echo(request: bytes, timeout_ms: int) -> bytes:
+    return b"%b within %d" % (request, timeout_ms)
+
+
+async def parse(request: bytes, _timeout_ms: int) -> bytes:
+    return peer_pb2.InspectGroupRequest.FromString(request).SerializeToString()
+
+
+async def test_a_joined_table_has_the_methods_of_all_parts() -> None:
+    table = PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"parse": parse}))
+    assert await table.call("echo", b"hello", 7) == b"hello within 7"
+    assert await table.call("parse", b"", 7) == b""
+
+
+def test_a_method_cannot_be_registered_twice() -> None:
+    with pytest.raises(AssertionError, match="echo"):
+        PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"echo": parse}))
+
+
+async def test_an_unknown_method_is_unimplemented() -> None:
+    with pytest.raises(Unimplemented) as raised:
+        await PeerMethods({}).call("x" * 10_000, b"", 7)
+    assert len(raised.value.message) < 200
+
+
+async def test_a_malformed_request_is_an_invalid_argument() -> None:
+    with pytest.raises(InvalidArgument, match="parse"):
+        await PeerMethods({"parse": parse}).call("parse", b"\xff", 7)

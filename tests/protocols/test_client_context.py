@@ -1,0 +1,94 @@
+"""The client context: retries, metrics, the audit log, and calls with the node's rights."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftmq import errors, protocols
+from raftmq.common.auth.principals import NODE, Caller
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.protocols import client_context, privileged_calls
+from raftmq.protocols.client_context import ClientContext
+from raftmq.v1 import admin_pb2, broker_pb2
+
+ANN = Caller.user("ann")
+
+
+class FakeBroker:
+    """Stands in for the dispatcher, its authorizer and the metrics. Its first calls raise `failures`."""
+
+    def __init__(self, *failures: errors.RaftmqError) -> None:
+        self._failures = list(failures)
+        self.quotas = SimpleNamespace(active=False)
+        self.authorizer, self.administrative = self, {rpc_methods.CREATE_TOPIC.name}
+        self.callers: list[Caller] = []
+        self.audited: list[Caller] = []
+        self.counted: list[str] = []
+
+    async def call(self, _name: str, _request: Any, call: CallContext) -> None:
+        self.callers.append(call.caller)
+        if self._failures:
+            raise self._failures.pop(0)
+
+    def noted(self, _name: str, _request: Any, caller: Caller, operation: Awaitable[Any]) -> Awaitable[Any]:
+        self.audited.append(caller)
+        return operation
+
+    def add(self, _name: str, outcome: str) -> None:
+        self.counted.append(outcome)
+
+
+def client_of(broker: Any) -> ClientContext:
+    return ClientContext(broker, broker, "10.0.0.1", ANN)
+
+
+async def test_a_call_is_retried_during_a_failover_and_is_counted_and_audited_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(client_context, "RETRY_PAUSE_S", 0)
+    kinds = (errors.NoLeader, errors.NotLeader, errors.DeadlineExceeded, errors.NotEnoughReplicas)
+    broker = FakeBroker(*(kind("not now") for kind in kinds))
+    await client_of(broker).call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(), 600_000, retry=True)
+    assert (broker.callers, broker.audited, broker.counted) == ([ANN] * 5, [ANN], ["OK"])
+
+
+@pytest.mark.parametrize("kind", [errors.NotEnoughReplicas, errors.QueueFull, errors.Overloaded, errors.UnknownTopic])
+async def test_back_pressure_and_permanent_errors_are_not_retried(kind: type[errors.RaftmqError]) -> None:
+    broker = FakeBroker(kind("no"))
+    with pytest.raises(kind):
+        await client_of(broker).call(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(), retry=True)
+    assert broker.counted == [kind.reason]
+
+
+async def test_the_last_error_is_raised_when_there_is_no_time_for_a_retry() -> None:
+    with pytest.raises(errors.NoLeader):
+        await client_of(FakeBroker(errors.NoLeader("none"))).call(
+            rpc_methods.PRODUCE, broker_pb2.ProduceRequest(), 500, retry=True
+        )
+
+
+async def test_a_grant_covers_only_its_methods_and_is_audited_under_the_name_of_the_client() -> None:
+    broker = FakeBroker()
+    client = client_of(broker)
+    elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
+    await elevated.call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest())
+    with pytest.raises(AssertionError, match="does not cover"):
+        await elevated.call(rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest())
+    assert (broker.callers, broker.audited, client.caller) == ([NODE], [ANN], ANN)
+
+
+def test_only_the_client_context_calls_the_dispatcher_or_acts_as_the_node() -> None:
+    root = Path(protocols.__file__).parent
+    found = [
+        path
+        for path in root.rglob("*.py")
+        if re.search(r"import .*\bNODE\b|callers\.NODE|calls\.call\(", path.read_text("utf-8"))
+    ]
+    assert found == [root / "context.py"]

@@ -1,0 +1,53 @@
+"""The experiment in which a mirror loses its source, and its verdict."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.testing.chaos import mirror_failover, proxies
+from raftmq.testing.chaos.mirror_failover import History
+
+COPIED = {(0, 0): b"a", (0, 2): b"b", (0, 3): b"c"}
+GOOD = History(
+    consumed={(0, 0): b"a", (0, 2): b"b"},
+    worked={(0, 0)},
+    copied=COPIED,
+    copied_ends={0: 4},
+    consumed_after={(0, 3)},
+    worked_after={(0, 2), (0, 3)},
+    written_after={0: 4},
+)
+
+
+@pytest.mark.parametrize(
+    ("change", "finding"),
+    [
+        ({"consumed": {(0, 0): b"a", (0, 1): b"lost", (0, 2): b"b"}}, "missing"),
+        ({"copied": COPIED | {(0, 3): b"b"}}, "copied twice"),
+        ({"aborted": {b"c"}}, "aborted"),
+        ({"consumed_after": set()}, "consumer group"),
+        ({"worked_after": {(0, 3)}}, "queue group"),
+        ({"worked_after": set(COPIED)}, "started over"),
+        ({"written_after": {0: 5}}, "did not continue"),
+    ],
+)
+def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> None:
+    assert GOOD.violations() == []
+    (violation,) = replace(GOOD, **change).violations()
+    assert finding in violation
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+async def test_the_copy_takes_over_from_a_lost_source(tmp_path: Path) -> None:
+    if missing := proxies.why_missing():
+        pytest.skip(missing)
+    history = await mirror_failover.run(tmp_path, sys.executable, LocalCluster, print)
+    assert history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
+    assert history.violations() == []

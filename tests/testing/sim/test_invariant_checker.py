@@ -1,0 +1,31 @@
+"""When invariants are asked, and what they look at beside what a step has changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import pytest
+
+from raftmq.core.partition.producer_state import ProducerTable
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.invariants import log
+from raftmq.testing.sim.simulation import run_plan
+
+
+def test_what_goes_by_committed_entries_is_asked_while_the_run_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "decode_records", lambda header, payload: [])
+    result = run_plan(small_plan(1))
+    assert "L12" in result.error
+    assert result.details.startswith("safety")
+
+
+def test_replicas_that_remember_producers_differently_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    put, number = ProducerTable.put, count()
+
+    def putting(self: ProducerTable, producer_id: Any, state: Any) -> None:
+        put(self, producer_id, replace(state, log_tick=state.log_tick + next(number) % 2))
+
+    monkeypatch.setattr(ProducerTable, "put", putting)
+    assert "R5" in run_plan(small_plan(1)).error

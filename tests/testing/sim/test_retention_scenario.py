@@ -1,0 +1,136 @@
+"""Logs that lose their beginnings, in the simulation: the states are reached, and bugs put back there are caught."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import Offset
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.node.replica import log_maintenance
+from raftmq.node.replica.log_maintenance import Retention
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.retention_scenario import RetentionPlan
+from raftmq.testing.sim.scenario_generator import Plan, Step, draw
+from raftmq.testing.sim.simulation import Result, run_plan
+from tests.mutants.replicas import trim_what_is_kept_for_ever
+from tests.testing.sim import expect_clean
+
+Patch = pytest.MonkeyPatch
+FORGETFUL = RetentionPlan(size_bytes=300, trim_ms=40, part_bytes=1, bytes_per_s=1_500)
+BY_AGE = replace(FORGETFUL, size_bytes=0, age_ms=400)
+KEEPS_ALL = replace(FORGETFUL, size_bytes=0)
+ABSENCES = ("isolate", "kill", "isolate", "power", "pause", "kill", "isolate")
+
+
+def dense(seed: int) -> Plan:
+    """Three nodes that keep 300 bytes and send a record at a time, and of which one or another is always away."""
+    steps = [
+        Step(200_000 + number * 260_000, kind, 220_000, (seed * 7 + number, number, number))
+        for number, kind in enumerate(ABSENCES)
+    ]
+    return replace(small_plan(seed), safety=2_400_000, retention=FORGETFUL, steps=steps)
+
+
+def run(seed: int, retention: RetentionPlan = FORGETFUL) -> Result:
+    return run_plan(replace(dense(seed), retention=retention))
+
+
+def test_snapshots_are_installed_interrupted_and_resumed_and_nothing_is_wrong() -> None:
+    results = [run(seed) for seed in range(6)]
+    expect_clean(
+        results,
+        "trims applied",
+        "snapshots installed",
+        "snapshots interrupted UNAVAILABLE",
+        "snapshots interrupted by a crash",
+        "snapshots resumed",
+        "reads below the log start",
+    )
+
+
+def test_a_run_with_snapshots_is_the_same_again() -> None:
+    assert run(3).digest == run(3).digest
+
+
+def test_some_seeds_forget_by_size_and_some_by_age_and_most_keep_everything() -> None:
+    plans = [draw(seed).retention for seed in range(200)]
+    assert sum(plan.size_bytes > 0 for plan in plans) > 30
+    assert sum(plan.age_ms > 0 for plan in plans) > 5
+    assert sum(not plan.forgets for plan in plans) > 100
+
+
+# -- bugs, put back ----------------------------------------------------------------------------------------------------
+
+
+def trim_one_too_many(patch: Patch) -> None:
+    """Readers lose the oldest records that were to be kept."""
+    plan = log_maintenance.plan_trim
+
+    def planned(extents: Any, *rest: Any, **more: Any) -> Any:
+        command = plan(extents, *rest, **more)
+        if command is None:
+            return None
+        following = [extent for extent in extents if extent.next_offset > command.log_start_offset]
+        return replace(command, log_start_offset=Offset(following[-1].next_offset))
+
+    patch.setattr(log_maintenance, "plan_trim", planned)
+
+
+def never_let_a_start_stand(patch: Patch) -> None:
+    """What readers were told to be gone comes back."""
+    apply = PartitionMachine._apply_command
+
+    def applying(self: Any, entry: Any) -> None:
+        apply(self, entry)
+        self.log_start_offset = Offset(min(self.log_start_offset, entry.index % 7))
+
+    patch.setattr(PartitionMachine, "_apply_command", applying)
+
+
+def trim_before_it_is_old(patch: Patch) -> None:
+    """Records go at half the age that their topic wants to keep."""
+    plan = log_maintenance.plan_trim
+
+    def planned(extents: Any, wanted: Retention, *rest: Any, **more: Any) -> Any:
+        return plan(extents, replace(wanted, age_ms=wanted.age_ms // 2), *rest, **more)
+
+    patch.setattr(log_maintenance, "plan_trim", planned)
+
+
+def start_later_than_any_trim(patch: Patch) -> None:
+    """A partition loses its first record, though nothing in the log says so."""
+    apply = PartitionMachine._apply_batch
+
+    def applying(self: Any, entry: Any) -> Any:
+        self.log_start_offset = Offset(max(self.log_start_offset, min(1, self.next_offset)))
+        return apply(self, entry)
+
+    patch.setattr(PartitionMachine, "_apply_batch", applying)
+
+
+BUGS: list[tuple[Callable[[Patch], None], RetentionPlan, str]] = [
+    (trim_one_too_many, FORGETFUL, "L13"),
+    (trim_what_is_kept_for_ever, KEEPS_ALL, "L13"),
+    (trim_before_it_is_old, BY_AGE, "L13"),
+    (start_later_than_any_trim, KEEPS_ALL, "L13"),
+    (never_let_a_start_stand, FORGETFUL, "whose records must still be readable"),
+]
+
+
+@pytest.mark.parametrize(("bug", "plan", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
+def test_a_bug_that_is_put_back_is_caught(
+    bug: Callable[[Patch], None], plan: RetentionPlan, caught_by: str, monkeypatch: Patch
+) -> None:
+    bug(monkeypatch)
+    errors = [result.error for result in (run(seed, plan) for seed in range(6)) if result.error]
+    assert any(caught_by in error for error in errors), errors
+
+
+def test_what_goes_by_age_is_as_old_as_it_must_be() -> None:
+    results = [run(seed, BY_AGE) for seed in range(2)]
+    expect_clean(results)
+    assert all(result.states["trims applied"] for result in results)
