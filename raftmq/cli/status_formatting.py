@@ -112,7 +112,7 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     return f"{line}; the next version would wait for {', '.join(waits)}" if waits else line
 
 
-PARTITION_COLUMNS = ("topic", "#partition", "#leader", "#epoch", "replicas", "in sync", "coming back", "lag (entries)")
+PARTITION_COLUMNS = ("topic", "#partition", "#leader", "#epoch", "replicas", "in sync", "out of sync", "lag (entries)")
 
 
 def partition_row(topic: TopicDescription, partition: PartitionDescription, snapshot: Snapshot) -> tuple[object, ...]:
@@ -185,4 +185,4 @@ def _state(snapshot: Snapshot, node: int) -> str:
 
 
 def _disk(level: str) -> str:
-    return {"low": "[yellow]low[/]", "full": "[red]full[/]"}.get(level, level or "?")
+    return {"ample": "ok", "low": "[yellow]low[/]", "full": "[red]full[/]"}.get(level, level or "?")

@@ -240,9 +240,9 @@ def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:
     row = dict(
         zip(status_formatting.PARTITION_COLUMNS, status_formatting.partition_row(TOPIC, whole, suspect), strict=True)
     )
-    assert (row["in sync"], row["coming back"]) == ("1 2", "[yellow]3: suspect[/]")
+    assert (row["in sync"], row["out of sync"]) == ("1 2", "[yellow]3: suspect[/]")
     down = replace(GOOD, replicas={**GOOD.replicas, 3: None})
-    assert down.returning("orders", behind, 3) == "away"
+    assert down.returning("orders", behind, 3) == "offline"
     assert status_formatting.partition_row(TOPIC, whole, GOOD)[6] == "-"
 
 

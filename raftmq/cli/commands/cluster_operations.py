@@ -301,10 +301,10 @@ def held_back(hold: VersionHold) -> str:
 def brings(present: int, version: int) -> list[str]:
     """List the features that each cluster version after `present` adds, up to `version`."""
     # Import lazily, because this loads the whole metadata package, which no other command needs.
-    from raftmq.core.metadata.feature_gates import BROUGHT
+    from raftmq.core.metadata.feature_gates import VERSION_FEATURES
 
     gains = [
-        f"  {number}: {BROUGHT.get(number, 'unknown to this release of raftmq: see the changelog')}"
+        f"  {number}: {VERSION_FEATURES.get(number, 'unknown to this release of raftmq: see the changelog')}"
         for number in range(present + 1, version + 1)
     ]
     return [f"the cluster uses version {present}, and all nodes support {version}, which adds:", *gains]

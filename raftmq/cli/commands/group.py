@@ -100,7 +100,7 @@ async def commit(
     positions: Annotated[
         list[str],
         typer.Argument(
-            metavar="TOPIC/PARTITION=OFFSET...",
+            metavar="TOPIC/PARTITION=OFFSET",
             help="The next offset that the group should read in each partition.",
             show_default=False,
         ),

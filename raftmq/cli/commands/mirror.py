@@ -41,7 +41,7 @@ ROWS_SHOWN = 20
 CREDENTIAL_VARIABLES = ("RAFTMQ_USER", "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE")
 
 TopicsArgument = Annotated[
-    list[str], typer.Argument(metavar="TOPIC...", help="Topic names, or patterns such as 'orders.*' or '*'.")
+    list[str], typer.Argument(metavar="TOPIC", help="Topic names, or patterns such as 'orders.*' or '*'.")
 ]
 
 
@@ -243,7 +243,7 @@ async def status(
     target: Target,
     topics: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[TOPIC...]", help="Topic names or patterns. Default: all mirrored topics."),
+        typer.Argument(metavar="TOPIC", help="Topic names or patterns. Default: all mirrored topics."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

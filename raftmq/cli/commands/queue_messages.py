@@ -402,7 +402,7 @@ async def pipe(
     words: Annotated[
         list[str],
         typer.Argument(
-            metavar="-- COMMAND...", help="The command to run. It receives the message's value on standard input."
+            metavar="-- COMMAND", help="The command to run. It receives the message's value on standard input."
         ),
     ],
     maximum: Annotated[
@@ -452,7 +452,8 @@ async def pipe(
     output.notice(f"{ended['done'] + before} messages done{repeated}")
     if failed := ended["failed"]:
         raise CommandError(
-            f"the command failed {failed} times; those messages will be redelivered", code=ExitCode.FAILED
+            f"the command failed {failed} times; those messages are retried until they reach the queue's attempt limit",
+            code=ExitCode.FAILED,
         )
 
 

@@ -140,11 +140,11 @@ class Snapshot:
 
         A "suspect" replica may have lost entries that it had acknowledged, and neither votes nor counts towards a
         quorum until it has them all again. A replica that is "catching up" is running but not in sync. A replica is
-        "away" if its node does not respond.
+        "offline" if its node does not respond.
         """
         known = self.replicas.get(node, ())
         if known is None:
-            return "" if node in partition.in_sync else "away"
+            return "" if node in partition.in_sync else "offline"
         if any(
             replica.suspect for replica in known if (replica.topic, replica.partition) == (topic, partition.partition)
         ):

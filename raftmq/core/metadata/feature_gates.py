@@ -5,9 +5,9 @@ events and commands of the *cluster version* or older. The cluster version is ra
 understands. Each node reports the newest version that it understands when it registers; a node that is too old for the
 cluster is refused then.
 
-``BROUGHT`` lists the versions. A new cluster uses the newest common version of its nodes at once. After an upgrade, the
-cluster version stays for a while; until it rises, every node can be downgraded to the previous release: see
-``controller/control_loop.py``.
+``VERSION_FEATURES`` lists the versions. A new cluster uses the newest common version of its nodes at once. After an
+upgrade, the cluster version stays for a while; until it rises, every node can be downgraded to the previous release:
+see ``controller/control_loop.py``.
 
 Most commands in partitions need no separate check: commands about queue groups, and all commands of consumer groups,
 can only follow an event that is checked here. Any other new command must be checked against ``cluster_version``.
@@ -46,18 +46,18 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
 CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
-BROUGHT = {
+VERSION_FEATURES = {
     1: "topics, producers, message ids, sessions, cluster operations",
     2: "exchanges, queue groups, consumer groups and their expiry, backlog limits, client quotas",
-    3: "separate dead-letter copies each time a message is dead-lettered",
+    3: "a new dead letter when a redriven message fails again",
     4: "delivery rate limits that are shared by all partitions of a topic",
     5: "backlog limits for queue groups",
-    6: "a limit on the number of queue messages that change state in one log entry",
+    6: "queues that expire or drop large backlogs in small steps",
     7: "password authentication, ACLs, storing Kafka record batches unchanged",
     8: "adding partitions to a topic, committing earlier offsets as a consumer group member",
     9: "session revocation on logout, stored Kafka topic configs, deleting the offsets of unsubscribed topics",
     10: "transactions, log compaction",
-    11: "numbered transaction markers, AMQP queues and exchanges, and their settings",
+    11: "AMQP queues and exchanges, safe retries of Kafka transaction commits",
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
 }
