@@ -17,17 +17,17 @@ def test_an_old_path_names_the_same_module():
 def test_a_new_process_imports_by_old_paths_without_loading_a_module_twice():
     program = """
 import raftmq.survey.types
-from raftmq.access import rules
+from raftmq.access import scram
 from raftmq.client import router
 from raftmq.records.batch import partition_for_key
 from raftmq.sim import Cluster
 from raftmq.tls import Tls
 assert Tls is raftmq.Tls
-print(raftmq.survey.types.__name__, rules.__name__, router.__name__, partition_for_key.__module__)
+print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_for_key.__module__)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [
         "raftmq.common.health.types",
-        "raftmq.common.auth.acl_rules",
+        "raftmq.common.auth.scram",
         "raftmq.client._net.router",
         "raftmq.core.records.batch",
     ]

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import ast
 import re
+import textwrap
 from dataclasses import fields
 
 import pytest
 
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.config import models
+from raftmq.config import loader, models
 from raftmq.server import main as server
 from raftmq.settings import QueueSettings, TopicSettings
 from tools.manual import ROOT, markdown, references
@@ -45,6 +47,29 @@ def test_the_settings_reference_has_every_setting() -> None:
     page = references.generate()["reference/settings.md"]
     names = [field.name for settings in (TopicSettings, QueueSettings) for field in fields(settings)]
     assert [name for name in names if f"| `{name}` |" not in page] == []
+
+
+def code_blocks(language: str) -> list[tuple[str, str]]:
+    """Return the page and text of the manual's code blocks in one language."""
+    return [
+        (page.name, textwrap.dedent(block))
+        for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+        for block in re.findall(rf"```{language}\n(.*?)^ *```", page.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+    ]
+
+
+def test_every_python_block_compiles() -> None:
+    blocks = code_blocks("python")
+    assert blocks
+    for page, block in blocks:
+        compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+
+def test_every_permissions_block_is_valid_in_cluster_yml() -> None:
+    blocks = [block for _, block in code_blocks("yaml") if block.startswith("permissions:")]
+    assert blocks
+    for block in blocks:
+        assert loader.parse(f"{(ROOT / 'cluster.yml').read_text('utf-8')}\ntls:\n{block}").permissions
 
 
 def test_a_broken_link_is_reported_unless_it_is_in_code() -> None:

@@ -60,7 +60,7 @@ def test_a_changed_value_or_key_is_found(changed: ReadRecord) -> None:
 
 
 def test_a_row_that_came_twice_is_found() -> None:
-    assert "row 0 is at 0 offset 0 and at 0 2" in failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"]
+    assert "row 0 is stored twice" in failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"]
 
 
 def test_an_offset_that_was_given_twice_is_found() -> None:

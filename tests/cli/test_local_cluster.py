@@ -16,6 +16,7 @@ from raftmq.cli import local_cluster
 from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
+from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.history.cluster_launcher import free_ports
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
@@ -203,6 +204,8 @@ async def test_a_paused_node_lives_and_can_be_stopped(cluster: LocalCluster) -> 
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     cluster.pause(N1)
+    while await stopped({"node": cluster.pid(N1)}) != {"node": "T"}:  # a signal takes effect asynchronously
+        assert cluster.running == (N1,)
     assert cluster.running == (N1,)
     with pytest.raises(SupervisorError, match=r"node 1 is not ready after \d+ s"):
         await cluster.wait_answering(N1, timeout=0.0)

@@ -209,7 +209,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     )  # fmt: skip
     tokens = [line.split()[0] for line in held.out.splitlines()]
     few = await command("queue", "ack", "jobs", "mail", *tokens, "--processed-key", "7")
-    assert (few.code, "1 for 2 tokens" in few.err) == (USAGE, True)
+    assert (few.code, "give one key per token" in few.err) == (USAGE, True)
     keys = ("--processed-key", "7") * 2
     acked = await command("queue", "ack", "jobs", "mail", *tokens, *keys)
     assert (acked.code, acked.err) == (OK, "already processed as duplicates: 7\n")

@@ -91,4 +91,4 @@ def test_only_the_client_context_calls_the_dispatcher_or_acts_as_the_node() -> N
         for path in root.rglob("*.py")
         if re.search(r"import .*\bNODE\b|callers\.NODE|calls\.call\(", path.read_text("utf-8"))
     ]
-    assert found == [root / "context.py"]
+    assert found == [root / "client_context.py"]

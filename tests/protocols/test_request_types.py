@@ -15,4 +15,4 @@ def test_the_generated_modules_are_current() -> None:
 def test_each_amqp_handler_takes_the_request_of_its_method() -> None:
     for name, handler in Channel._HANDLERS.items():
         assert name in METHODS
-        assert next(iter(handler.__annotations__.values())) in ("object", f"requests.{class_name(name)}")
+        assert next(iter(handler.__annotations__.values())) in ("object", f"request_types.{class_name(name)}")

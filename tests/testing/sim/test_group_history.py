@@ -40,7 +40,7 @@ def test_of_two_commits_at_a_time_the_higher_one_stays(history: GroupHistory, to
     assert not group_offsets(told).count
     assert not group_progress(told).count
     history.answered(history.asking(), [P], {P: 5})
-    assert "told 5 at" in group_progress(told).violations[0]
+    assert "offset 5 was read at" in group_progress(told).violations[0]
 
 
 def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: GroupHistory, told: History) -> None:
@@ -49,7 +49,7 @@ def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: Gr
     history.answered(history.asking(), [Partition("t0", 1)], {})
     assert not group_offsets(told).count
     history.answered(history.asking(), [P], {})
-    assert "told nothing" in group_offsets(told).violations[0]
+    assert "returned nothing" in group_offsets(told).violations[0]
 
 
 def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHistory, told: History) -> None:
@@ -57,13 +57,13 @@ def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHisto
         return [said.partition(" at ")[0] for said in group_delivered(told).violations]
 
     history.committing("a", 1, {P: 8}, starts={P})
-    assert violations() == ["readers, t0/0: a commits 8"]
+    assert violations() == ["readers, t0/0: a requested a commit of offset 8"]
     history.committing("a", 1, {P: 5}, starts={P})
     history.processed("a", P, 5)
     history.committing("a", 1, {P: 6})
     assert len(violations()) == 1
     history.committing("a", 1, {P: 7})
-    assert violations()[1:] == ["readers, t0/0: a commits 7"]
+    assert violations()[1:] == ["readers, t0/0: a requested a commit of offset 7"]
     history.committing("b", 2, {P: 7}, starts={P})
     assert violations()[2:] == ["readers, t0/0: b commits 7"]
 
@@ -74,7 +74,7 @@ def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHist
     history.given("b", P, 0)
     assert not group_owners(told).count
     history.given("a", P, 0)
-    assert "a is given records" in group_owners(told).violations[0]
+    assert "a received records" in group_owners(told).violations[0]
 
 
 def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
@@ -86,4 +86,4 @@ def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
     assert not group_fencing(told).count
     (fenced,) = history.committing("b", 2, {P: 6})
     history.committed(fenced, Answer.OK)
-    assert "though a had the partition" in group_fencing(told).violations[0]
+    assert "although a had owned the partition" in group_fencing(told).violations[0]

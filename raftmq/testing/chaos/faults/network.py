@@ -125,6 +125,8 @@ SLOWER_MS = 50
 """A bandwidth limit delays the first bytes by more than this, which a busy machine rarely does."""
 AFTER_HEAL_SECONDS = 60.0
 """The timeout of a held probe after healing. The server may take long to release the data of other connections."""
+SLICED_READS = 16
+"""More reads than this prove a slicer toxic. A busy machine merges many small slices into one read."""
 PINGS = 2_000
 """The pings add up to 34 kB, which is enough to trigger any limit_data or slicer toxic."""
 
@@ -259,9 +261,14 @@ class DisturbFault(Proxied[Disturb]):
             case "limit_data":
                 return during.ended != "" and during.bytes <= attributes.get("bytes", 0)
             case "slicer":
-                return during.done_ms is None or during.reads > before.reads
+                # The number of reads also varies by chance, so it must come near the number of slices.
+                slices = during.bytes / max(1, attributes.get("average_size", 1))
+                return during.done_ms is None or during.reads > max(before.reads, min(slices / 4, SLICED_READS))
             case "bandwidth":
-                return during.done_ms is None or during.done_ms > (before.done_ms or 0) + SLOWER_MS
+                # A busy machine also delays a probe, so the delay must come near the time that the rate implies.
+                transfer_ms = during.bytes / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
+                least_ms = max((before.done_ms or 0) + SLOWER_MS, transfer_ms / 2)
+                return during.done_ms is None or during.done_ms > least_ms
             case other:
                 raise NotAsPlanned(f"the effect of the toxic '{other}' cannot be measured")
 
