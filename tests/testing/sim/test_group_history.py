@@ -65,7 +65,7 @@ def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHisto
     history.committing("a", 1, {P: 7})
     assert violations()[1:] == ["readers, t0/0: a requested a commit of offset 7"]
     history.committing("b", 2, {P: 7}, starts={P})
-    assert violations()[2:] == ["readers, t0/0: b commits 7"]
+    assert violations()[2:] == ["readers, t0/0: b requested a commit of offset 7"]
 
 
 def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHistory, told: History) -> None:
