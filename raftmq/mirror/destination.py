@@ -1,4 +1,4 @@
-"""The calls of a mirror to the cluster that holds the mirrored topics."""
+"""The requests that a mirror sends to the destination cluster, which holds the mirrored topics."""
 
 from __future__ import annotations
 

@@ -79,7 +79,9 @@ async def connect_kafka(addresses: str, config: Mapping[str, str], warn: Warn) -
 
 
 class KafkaSource:
-    """Reads the topics, records and group offsets of a source Kafka cluster, with an admin client and one consumer."""
+    """Reads the topics, records and consumer group offsets of a source Kafka cluster, with an admin client and one
+    consumer.
+    """
 
     def __init__(self, admin: AdminClient, config: Mapping[str, Any], warn: Warn) -> None:
         self._admin = admin

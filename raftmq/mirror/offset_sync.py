@@ -20,7 +20,9 @@ COMMITS_MAX = 500
 
 
 class _Changes(NamedTuple):
-    """The offsets to commit for one group in the destination, split into those that rewind it and the others."""
+    """The offsets to commit for one consumer group in the destination cluster, split into those that rewind it and the
+    others.
+    """
 
     forward: dict[Partition, Commit]
     backward: dict[Partition, Commit]
@@ -63,7 +65,7 @@ class OffsetCopier:
         self.failed_groups = Counter(topic for topics in await for_each(groups, copy_group) for topic in topics)
 
     async def _committed(self, group: SourceGroup) -> tuple[str, Mapping[Partition, Commit]]:
-        """Return the group's name, and its committed offsets in the destination."""
+        """Return the consumer group's name, and its committed offsets in the destination."""
         with suppress(UnknownGroup, InvalidArgument):  # an invalid name is reported when its commit fails
             return group.name, await self._destination.committed(group.name)
         return group.name, {}
@@ -86,7 +88,7 @@ class OffsetCopier:
         return changes
 
     async def _copy_group(self, group: SourceGroup, changes: _Changes, topic_ids: Mapping[str, int]) -> set[str]:
-        """Commit a group's changed offsets in the destination, and return the topics for which that failed."""
+        """Commit a consumer group's changed offsets in the destination, and return the topics for which that failed."""
         try:
             await self._commit(group.name, changes.forward, topic_ids, rewind=False)
             await self._commit(group.name, changes.backward, topic_ids, rewind=True)
@@ -121,5 +123,7 @@ class OffsetCopier:
 
 
 def _is_superseded(error: RaftmqError) -> bool:
-    """Return whether a commit was rejected because its topic was promoted, or a higher offset is already committed."""
+    """Return whether an offset commit was rejected because its mirrored topic was promoted to a writable one, or
+    because a higher offset is already committed.
+    """
     return isinstance(error, MirrorFenced) or "committed_offset" in error.metadata

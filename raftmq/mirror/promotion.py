@@ -1,4 +1,6 @@
-"""Reports how far mirrored topics have been copied, and waits for them to catch up before they are promoted."""
+"""Reports how far mirrored topics have been copied, and waits for them to catch up before they are promoted to writable
+topics.
+"""
 
 from __future__ import annotations
 

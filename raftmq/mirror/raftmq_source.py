@@ -37,7 +37,7 @@ _UNACKNOWLEDGED = (
 
 
 class RaftmqSource:
-    """Reads the topics, records and group offsets of a source raftmq cluster through a connected client."""
+    """Reads the topics, records and consumer group offsets of a source raftmq cluster through a connected client."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -87,8 +87,8 @@ class RaftmqSource:
             offset = fetched.next_offset
 
     async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
-        """Return the scheduled, in-flight and dead-lettered (parked) messages that queue groups still hold after their
-        offsets were deleted from the log.
+        """Return the scheduled, in-flight and dead-lettered messages that the source's work queues (queue groups) still
+        keep after their offsets were deleted from the log.
 
         Each state is listed separately, so a message that changes its state meanwhile can be missed. A second pass
         makes that unlikely.

@@ -1,4 +1,6 @@
-"""Runs a mirror: one task copies each partition's records, and a periodic pass copies settings and group offsets."""
+"""Runs a mirror: one task copies each partition's records, and a periodic pass copies settings and consumer group
+offsets.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +78,7 @@ class Mirror:
         self._has_copied = False
 
     async def run(self) -> None:
-        """Copy until every topic has been promoted, and wait whenever a cluster is unreachable.
+        """Copy until every topic has been promoted to a writable one, and wait whenever a cluster is unreachable.
 
         Raises MirrorError, or a RaftmqError that waiting does not cure, such as PermissionDenied.
         """
@@ -88,7 +90,8 @@ class Mirror:
             raise group.exceptions[0] from None
 
     async def _pass(self, tasks: asyncio.TaskGroup) -> bool:
-        """Synchronize topics, settings and group offsets with the source once. Return whether the mirror is finished.
+        """Synchronize topics, settings and consumer group offsets with the source once. Return whether the mirror is
+        finished.
 
         The lag is reported last, so that a recent report means that the groups' positions are recent too.
         """
@@ -212,8 +215,8 @@ class Mirror:
     async def _set_queue_group(
         self, topic: str, group: str, settings: QueueSettings, present: QueueSettings | None
     ) -> None:
-        """Create or alter a queue group in the destination. If its dead-letter target does not exist there, the group
-        is set to keep (park) its dead letters instead.
+        """Create or alter a work queue (queue group) in the destination cluster. If its dead-letter topic or exchange
+        does not exist there, the queue is set to keep its dead letters itself.
         """
         if settings == present:
             return
@@ -252,8 +255,8 @@ class Mirror:
     async def _report_partition(
         self, mirrored: MirroredTopic, number: int, bounds: Bounds, positions: Mapping[str, int]
     ) -> None:
-        """Report a source partition's end offset and queue positions to the destination cluster, and delete the copied
-        records that the source has deleted.
+        """Report a source partition's end offset, and the first unacknowledged offset of each of its queues, to the
+        destination cluster. Then delete the copied records that the source has deleted.
 
         A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
         trimmed past the first of them.

@@ -120,4 +120,6 @@ class Source(Protocol):
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]: ...
 
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
-        """Return the offset of each queue group's first unacknowledged message, by partition and group."""
+        """Return the offset of the first unacknowledged message in each work queue (queue group), by partition and
+        queue group name.
+        """

@@ -1,4 +1,4 @@
-"""Parses the assignments of members that use Kafka's classic protocol, which the group's leader has encoded."""
+"""Parses the partition assignments that a consumer group's leader encoded for members on Kafka's classic protocol."""
 
 from __future__ import annotations
 

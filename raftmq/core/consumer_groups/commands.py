@@ -71,7 +71,7 @@ class ConfirmRevocation:
 
 @frozen
 class Commit:
-    """Commits offsets. `member_id` is empty for a consumer that is not a member of the group."""
+    """Commits offsets for a consumer group. `member_id` is empty for a consumer that is not a member of the group."""
 
     member_id: str
     epoch: int
@@ -85,7 +85,7 @@ class Commit:
 
 @frozen
 class EndTransaction:
-    """Applies or discards the offsets that the group committed in a producer's transaction."""
+    """Applies or discards the offsets that a consumer group committed in a producer's transaction."""
 
     producer_id: ProducerId
     producer_epoch: int
@@ -101,7 +101,9 @@ class EndTransaction:
 
 @frozen
 class TopicsChanged:
-    """Updates the metadata of the subscribed topics. The topics in `deleted` no longer exist."""
+    """Updates the metadata of the topics that a consumer group subscribes to. The topics in `deleted` no
+    longer exist.
+    """
 
     facts: tuple[TopicMetadata, ...]
     deleted: tuple[int, ...]
@@ -114,7 +116,7 @@ class SetOffsets:
 
 @frozen
 class DeleteOffsets:
-    """Deletes committed offsets.
+    """Deletes committed offsets of a consumer group.
 
     `unread_in` is the group generation in which no member reads these partitions. If it is 0, the group must be empty.
     """
@@ -125,12 +127,12 @@ class DeleteOffsets:
 
 @frozen
 class DeleteGroup:
-    """Deletes the group and its offsets."""
+    """Deletes a consumer group and its offsets."""
 
 
 @frozen
 class MarkEmpty:
-    """Records that the group has no members, which starts its expiry timer unless that is running already."""
+    """Records that a consumer group has no members, which starts its expiry timer unless that is running already."""
 
 
 @frozen
@@ -147,7 +149,9 @@ class ExpireGroup:
 
 @frozen
 class SetClassic:
-    """Sets the members that use Kafka's classic protocol. None means that there are none."""
+    """Replaces the consumer group's members that use Kafka's classic rebalance protocol. None means that there are
+    none.
+    """
 
     members: ClassicMembers | None
 
@@ -171,7 +175,9 @@ Change = (
 
 @frozen
 class Trim:
-    """Allows the Raft log to be truncated before `raft_start`, since the stored state covers those entries."""
+    """Allows the Raft log entries before the index `raft_start` to be deleted, since the persisted state
+    covers them.
+    """
 
     raft_start: LogIndex
 

@@ -86,12 +86,12 @@ class ConsumerGroup:
 
     @property
     def is_forgettable(self) -> bool:
-        """Whether the group has no members and no offsets, so that it can be dropped."""
+        """Whether the consumer group has no members and no offsets, so that it can be dropped."""
         return not self.members and not self.offsets and not self.pending and self.classic is None
 
     @property
     def size(self) -> int:
-        """The number of members in the group, whether they use gRPC or Kafka's protocol."""
+        """The number of members in the consumer group, whether they use gRPC or Kafka's protocol."""
         return len(self.members) if self.classic is None else len(self.classic.member_ids)
 
     @property
@@ -117,7 +117,9 @@ class ConsumerGroup:
         return self._view(member_id)[1]
 
     def is_settled(self, member_id: str) -> bool:
-        """Return whether the member has its full target assignment and nothing to give up."""
+        """Return whether the member has finished rebalancing: it has its full target assignment and nothing
+        to give up.
+        """
         assigned, revoking = self._view(member_id)
         return len(assigned) == self._shares[member_id] and not revoking
 
@@ -242,7 +244,7 @@ class ConsumerGroup:
         return added
 
     def _holder_of(self, instance_id: str) -> Member | None:
-        """Return the member with this instance id.
+        """Return the member with this static membership id (Kafka's ``group.instance.id``).
 
         A member that rejoins may take the instance id of another. The lowest member id wins then, because the order of
         `members` differs between replicas.
@@ -277,7 +279,9 @@ class ConsumerGroup:
         self._settle()
 
     def _settle(self) -> None:
-        """Release the partitions of departed members, and give each unowned partition to its target member."""
+        """Release the partitions of departed members, and give each unowned partition to the member that has it in the
+        target assignment.
+        """
         kept: dict[TopicPartition, Ownership] = {}
         for key, owner in self.owners.items():
             if owner.member_id not in self.members:
@@ -336,7 +340,9 @@ class ConsumerGroup:
         return [key for key, _ in taken]
 
     def expect_committer(self, member_id: str) -> None:
-        """Raise UnknownMember or GroupNotEmpty unless `member_id` may commit. An empty id is a non-member."""
+        """Raise UnknownMember or GroupNotEmpty unless `member_id` may commit offsets. An empty id stands for a consumer
+        outside the group.
+        """
         if member_id:
             if self.classic is None or member_id not in self.classic.member_ids:
                 self.member(member_id)
@@ -427,7 +433,7 @@ class ConsumerGroup:
         self.pending.forget(partitions)
 
     def rest(self, log_tick: int) -> None:
-        """Start the expiry timer of an empty group, unless it is running. Raises GroupNotEmpty."""
+        """Start the expiry timer of an empty consumer group, unless it is running. Raises GroupNotEmpty."""
         self.expect_empty()
         self.resting_since = self.resting_since or max(1, log_tick)
 
@@ -445,23 +451,26 @@ class ConsumerGroup:
 
     @property
     def last_committed(self) -> int:
-        """The time of the group's latest offset commit on the log's clock, or 0 if it has no committed offsets."""
+        """The time of the consumer group's latest offset commit, on the monotonic clock that log entries carry, or 0 if
+        it has no committed offsets.
+        """
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """Guard a deletion of offsets against a race with consumers. Raise GroupNotEmpty if the group has members and
-        has changed since generation `unread_in`, in which no member was found to read the topic.
+        """Check that no consumer can have started reading a topic whose offsets are about to be deleted. `unread_in` is
+        the consumer group generation in which no member read the topic. Raises GroupNotEmpty if the generation has
+        changed since then and the group has members.
         """
         if unread_in != self.generation:
             self.expect_empty()
 
     def expect_decided(self) -> None:
-        """Raise NotReady while an open transaction has committed offsets in this group."""
+        """Raise NotReady while an open transaction has committed offsets in this consumer group."""
         if self.pending:
             raise NotReady(f"group {self.name} has pending offsets in an open transaction", field="group")
 
     def expect_empty(self) -> None:
-        """Raise GroupNotEmpty if the group has members."""
+        """Raise GroupNotEmpty if the consumer group has members."""
         if self.size:
             raise GroupNotEmpty(f"group {self.name} has {self.size} members: stop them first", field="group")
 

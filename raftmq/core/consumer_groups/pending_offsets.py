@@ -127,7 +127,8 @@ class ProducerEpoch:
             )
 
     def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
-        """Return whether this group has already applied the transaction marker that moves the producer to `epoch`.
+        """Return whether this consumer group has already applied the transaction marker that moves the producer to
+        `epoch`.
 
         `is_new_epoch` means that it had an earlier epoch, so whatever is open in `epoch` began later. `number`
         identifies an end that keeps the epoch: see ``transactions.transaction.End``.

@@ -1,4 +1,6 @@
-"""Summarizes how far consumer groups have read each partition, so that its leader can retain unread records."""
+"""Summarizes how far consumer groups have read each partition, so that the partition's leader can retain unread
+records.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ class Consumers:
 
     @property
     def behind(self) -> Offset | None:
-        """The offset of the group that is furthest behind, or None if there is no group."""
+        """The offset of the consumer group that is furthest behind, or None if there is no group."""
         return self.lowest if self.slowest is None else self.slowest
 
 
@@ -41,7 +43,7 @@ NOBODY = Consumers()
 def consumers_of(
     groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
 ) -> dict[TopicPartition, Consumers]:
-    """Return a summary of consumer group progress for each partition of these topics.
+    """Return a summary of consumer group progress for each partition of the given topics.
 
     Only partitions that a group reads or has an offset in are included.
 
@@ -63,7 +65,7 @@ def consumers_of(
 
 
 def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
-    """Yield the lowest offset at which the group may resume, for each partition with a committed offset."""
+    """Yield the lowest offset at which the consumer group may resume, for each partition with a committed offset."""
     pending = group.pending
     for key, committed in group.offsets.items():
         offset = committed.position.offset

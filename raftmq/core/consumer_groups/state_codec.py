@@ -1,4 +1,4 @@
-"""Encodes the state of consumer groups as key-value rows for storage.
+"""Encodes the state of consumer groups as key-value pairs for the RocksDB store.
 
 There is one row for each consumer group, one for each committed offset, and one for each producer whose transactions
 commit offsets in a group.
@@ -28,7 +28,7 @@ def group_key(name: str) -> bytes:
 
 
 def encode_group(group: ConsumerGroup) -> bytes:
-    """Encode a group without its offsets. Equal groups give equal bytes."""
+    """Encode a consumer group for storage, without its offsets. Equal groups give equal bytes."""
     row = groups_pb2.ConsumerGroupRow(
         epoch=group.epoch,
         assignor=group.assignor,
@@ -52,7 +52,7 @@ def encode_group(group: ConsumerGroup) -> bytes:
 
 
 def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
-    """Decode a group's row. Raises ValueError if it is invalid."""
+    """Decode a persisted consumer group. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.ConsumerGroupRow, value)
     group = ConsumerGroup(key.decode())
     group.is_new = False
@@ -78,7 +78,7 @@ def offset_key(name: str, partition: TopicPartition) -> bytes:
 
 
 def decode_offset_key(key: bytes) -> tuple[str, TopicPartition]:
-    """Decode the key of an offset row. Raises ValueError or struct.error if it is invalid."""
+    """Decode the storage key of a committed offset. Raises ValueError or struct.error if it is invalid."""
     name, rest = _split(key, _PARTITION)
     return name, TopicPartition(*rest)
 
@@ -88,7 +88,9 @@ def producer_key(name: str, producer_id: ProducerId) -> bytes:
 
 
 def decode_producer_key(key: bytes) -> tuple[str, ProducerId]:
-    """Decode the key of a producer row. Raises ValueError or struct.error if it is invalid."""
+    """Decode the storage key of a transactional producer's state. Raises ValueError or struct.error if it is
+    invalid.
+    """
     name, (producer_id,) = _split(key, _PRODUCER)
     return name, ProducerId(producer_id)
 
@@ -118,13 +120,15 @@ def encode_offset(committed: OffsetAndMetadata) -> bytes:
 
 
 def decode_offset(value: bytes) -> OffsetAndMetadata:
-    """Decode an offset row. Raises ValueError if it is invalid."""
+    """Decode a persisted committed offset. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.CommittedOffsetRow, value)
     return OffsetAndMetadata(Position(row.offset, row.metadata, row.leader_epoch), row.log_tick, row.wall_ms)
 
 
 def encode_producer(producer: ProducerEpoch, offsets: Mapping[TopicPartition, Position]) -> bytes:
-    """Encode a producer's row, with the `offsets` that its open transaction has committed."""
+    """Encode a transactional producer's state for storage, with the `offsets` that its open transaction has
+    committed.
+    """
     return groups_pb2.PendingOffsetsRow(
         producer_epoch=producer.epoch,
         offsets=commands.offsets_to_proto(sorted(offsets.items())),
@@ -134,6 +138,6 @@ def encode_producer(producer: ProducerEpoch, offsets: Mapping[TopicPartition, Po
 
 
 def decode_producer(value: bytes) -> tuple[ProducerEpoch, tuple[tuple[TopicPartition, Position], ...]]:
-    """Decode a producer row. Raises ValueError if it is invalid."""
+    """Decode a transactional producer's persisted state. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.PendingOffsetsRow, value)
     return ProducerEpoch(row.producer_epoch, row.log_tick, row.last_end), commands.offsets_from_proto(row.offsets)

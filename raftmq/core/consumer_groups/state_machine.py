@@ -86,7 +86,9 @@ class GroupsMachine(StateMachine):
             group.pending.changed.clear()
 
     def take_rows(self) -> list[StateRow]:
-        """Return the storage rows that changed since the last call, in key order, to be written in one batch."""
+        """Return the key-value pairs of persisted state that changed since the last call, in key order. They must be
+        written to disk atomically.
+        """
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -113,14 +115,18 @@ class GroupsMachine(StateMachine):
         return taken
 
     def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
-        """Encode a transactional producer's state in one group for storage, or return None if that state is gone."""
+        """Encode a transactional producer's state in one consumer group for storage, or return None if that state is
+        gone.
+        """
         producer, group = self.producers.get(known), self.groups.get(known[0])
         if producer is None:
             return None
         return state_codec.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
+        this state from them.
+        """
         groups = sorted((state_codec.group_key(name), group) for name, group in self.groups.items())
         offsets = [
             (state_codec.offset_key(name, partition), state_codec.encode_offset(committed))
@@ -146,7 +152,9 @@ class GroupsMachine(StateMachine):
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
-        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
+        """Apply a committed entry and return the result of each consumer group change in it. If it raises PoisonEntry,
+        nothing changed.
+        """
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(entry, "has a timestamp earlier than that of the previous entry")
@@ -172,7 +180,7 @@ class GroupsMachine(StateMachine):
         return results
 
     def _change(self, name: str, change: Change, entry: LogEntry) -> Result:
-        """Apply one change. A rejected change leaves the state as it was."""
+        """Apply one consumer group change. A rejected change leaves the state as it was."""
         if isinstance(change, commands.EndTransaction):
             self._end_transaction(name, change, entry)
             return None
@@ -190,7 +198,9 @@ class GroupsMachine(StateMachine):
         return result
 
     def _settle(self, name: str, group: ConsumerGroup) -> None:
-        """Mark the group's changes to be written to disk, and drop the group if it has no members and no offsets."""
+        """Mark the consumer group's changes to be written to disk, and drop the group if it has no members and no
+        offsets.
+        """
         self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
         group.pending.changed.clear()
         if group.is_forgettable:
@@ -201,7 +211,7 @@ class GroupsMachine(StateMachine):
 
     def _check_producer_epoch(self, name: str, change: Change) -> None:
         """Reject a transactional offset commit from a stale producer epoch (FencedProducer), or one that arrives before
-        the producer's previous transaction has ended in this group (NotReady).
+        the producer's previous transaction has ended in this consumer group (NotReady).
         """
         if not isinstance(change, commands.Commit) or not change.producer_id:
             return

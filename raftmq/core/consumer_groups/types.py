@@ -86,7 +86,7 @@ class OffsetAndMetadata:
 
 @frozen
 class ClassicMembers:
-    """The members that use Kafka's classic protocol.
+    """The members of a consumer group that use Kafka's classic rebalance protocol.
 
     The Kafka listener manages their state. The group only needs to know who may commit.
     """

@@ -39,8 +39,8 @@ class Matcher:
             self._add(binding)
 
     def following(self, exchange: ExchangeRecord) -> Matcher:
-        """Return a matcher for a newer version of `exchange`. If it is known which bindings were added and removed,
-        update this matcher's index and return it, instead of building a new one.
+        """Return a binding matcher for a newer version of `exchange`. If the added and removed bindings are known, this
+        matcher is updated in place and returned instead of being rebuilt.
         """
         before, bindings = self.exchange.bindings, exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None

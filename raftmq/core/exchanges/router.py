@@ -43,8 +43,8 @@ class Route:
     """
 
     def unless_refused(self) -> Route:
-        """Return this route, or raise PreconditionFailed if routing rejected the record, with `rejection` as the
-        reason.
+        """Return this routing result, or raise PreconditionFailed with the reason in `rejection` if the record was
+        rejected.
         """
         if self.rejection:
             raise PreconditionFailed(self.rejection, field="exchange")
@@ -52,7 +52,7 @@ class Route:
 
 
 class Router:
-    """Routes records by the exchanges of one metadata image.
+    """Routes records through the exchanges and bindings in one version of the cluster metadata.
 
     A matcher is compiled on first use. Matchers are shared with the previous router and catch up with their exchange
     when they are used, so there is at most one per exchange.

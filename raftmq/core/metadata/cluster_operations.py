@@ -1,5 +1,6 @@
-"""Operations: long-running changes of the cluster's nodes and of the replicas that they hold. The controller's leader
-uses these functions to decide whether an operation may begin, which replicas it moves next, and when it has ended.
+"""Long-running cluster operations, such as adding, draining or repairing a node and moving a replica. The active
+controller uses these functions to decide whether an operation may begin, which replicas it moves next, and when it has
+ended.
 
 As in ``topics``, the functions only return events, and an error names the field of the request. Facts that are not in
 the metadata image (which disk answers at an address, which replicas are in sync) are passed as arguments.
@@ -274,7 +275,9 @@ def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
 
 
 def cancel(image: MetadataImage, operation: int) -> list[Event]:
-    """Cancel an operation. Raises UnknownOperation, or PreconditionFailed if it has ended or cannot be cancelled."""
+    """Cancel a cluster operation, such as a node drain. Raises UnknownOperation, or PreconditionFailed if it has ended
+    or cannot be cancelled.
+    """
     known = image.operations.get(operation)
     if known is None:
         raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
@@ -331,7 +334,8 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
 
 
 def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Return the partitions that a drain, repair or replica move still has to move a replica of, sorted by Raft group.
+    """Return the partitions in which a node drain, disk repair or replica move still has a replica to move, sorted by
+    Raft group id.
 
     They include partitions with a replica that another operation is moving to the node that this operation empties.
     That replica is moved again after it has arrived.
@@ -379,7 +383,7 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
 
 
 def done_at(image: MetadataImage, operation: OperationRecord) -> str:
-    """Return a hint for the user on what to run after a finished operation, or "" if none is needed.
+    """Return a hint for the user on what to run after a finished cluster operation, or "" if none is needed.
 
     The hint names the command that reverts a drain, or that moves replicas to an empty node.
     """
@@ -591,7 +595,7 @@ def give_up(
 
 
 def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
-    """Return whether the operation can never finish because it depends on disks that were declared lost."""
+    """Return whether the cluster operation can never finish because it depends on disks that were declared lost."""
     if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
         return False
     nodes = {disk.node for disk in disks}
@@ -601,7 +605,7 @@ def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[Replica
 
 def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
     """Return the event that reassigns a partition after disk loss. The surviving replicas (`left`) stay, and each lost
-    one becomes a placeholder without a disk.
+    one is replaced by a placeholder in the replica list.
 
     This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
     not.

@@ -73,7 +73,8 @@ def was_created_as_queue(topic: TopicRecord) -> bool:
 
 
 def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
-    """Return whether declaring a queue must create its queue group now, rather than at the first consumer.
+    """Return whether declaring an AMQP or SQS queue on an existing topic must create its delivery state (queue group)
+    now, rather than when the first consumer arrives.
 
     That is so if acknowledgements remove messages from the log, because only a group keeps them there.
     """
@@ -81,7 +82,8 @@ def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
 
 
 def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wanted: QueueSettings) -> QueueSettings:
-    """Return the queue group settings to use when AMQP or SQS clients declare a queue on an existing topic.
+    """Return the work queue (queue group) settings to use when AMQP or SQS clients declare a queue on an existing
+    topic.
 
     In a topic that was created as a queue, acknowledged messages leave the log even after the first protocol has left.
     An SQS queue's retention period also bounds the AMQP group, which may have been declared only by publishers.
@@ -95,7 +97,9 @@ def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wa
 
 
 def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[QueueGroupRecord]:
-    """Return the topic's queue groups, except the group that the clients of `protocol` (AMQP or SQS) consume from."""
+    """Return the topic's work queues (queue groups), except the one that clients of `protocol` (AMQP or SQS) consume
+    from.
+    """
     return [group for group in image.queue_groups_of(topic.topic_id) if group.name != protocol]
 
 
@@ -103,9 +107,7 @@ def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> lis
 
 
 def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
-    """Return the queue groups whose backlog must be checked before a publish is accepted. ``apply_shared_limits``
-    adjusts the result for each partition.
-    """
+    """Return the work queues (queue groups) whose backlog limits must be checked before a publish is accepted."""
     limited = [group for group in groups if group.settings.depth.holds_back]
     if any(group.name in PROTOCOL_GROUPS for group in limited):
         limited += [group for group in groups if group.name in PROTOCOL_GROUPS and group not in limited]
@@ -115,8 +117,8 @@ def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord
 def apply_shared_limits(
     groups: Sequence[QueueGroupRecord], is_idle_behind: Callable[[QueueGroupRecord, QueueGroupRecord], bool]
 ) -> Sequence[QueueGroupRecord]:
-    """Adjust the backlog limits of a queue that AMQP and SQS clients share. If only one protocol has consumers, the
-    other protocol's limit is checked against the consumed backlog instead of its own, which only grows.
+    """Adjust the backlog limits of a queue that AMQP and SQS clients share. Each protocol has its own backlog. If only
+    one has consumers, the other's backlog only grows, so both limits are checked against the consumed backlog.
 
     Otherwise a queue whose consumers have moved to another protocol would reject its publishers forever.
     `is_idle_behind` returns whether the first group has no message in flight, and a longer backlog than the second.
@@ -134,7 +136,8 @@ def apply_shared_limits(
 
 
 def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Event]:
-    """Delete a topic, or only the queue of `protocol` on it if the topic must be kept for other clients.
+    """Delete a topic, or only the AMQP or SQS queue (`protocol`) that it backs if the topic must be kept for other
+    clients.
 
     Without a protocol, the topic is deleted regardless of who uses it. Raises InvalidArgument, UnknownTopic, or
     PreconditionFailed if a Kafka client would delete a queue of another protocol.
@@ -159,7 +162,7 @@ def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool
 
 def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
     """Return the events that delete the AMQP or SQS queue on a topic but keep the topic. They remove that protocol's
-    queue group, and replace its queue settings with a tombstone.
+    delivery state (queue group), and replace its queue settings with a tombstone.
     """
     if protocol == KAFKA:
         raise PreconditionFailed(
@@ -228,8 +231,8 @@ def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
 
 
 def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name: str) -> list[Event]:
-    """Return the events `decided`, plus events that turn ``maxReceiveCount`` back on in the SQS queues whose deleted
-    dead-letter queue is being created again.
+    """Return the metadata events `decided`, plus events that turn ``maxReceiveCount`` back on in the SQS queues whose
+    deleted dead-letter queue is being created again.
 
     This applies if `decided` creates the SQS queue `name`, which those policies target.
     """

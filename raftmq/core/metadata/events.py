@@ -1,4 +1,4 @@
-"""The events in the controller's log. The format of each version must never change.
+"""The events in the cluster metadata log. The format of each event version must never change.
 
 An event contains the complete result of a decision, with all ids already chosen. So its replay cannot fail, and has the
 same result on every node. A COMMAND entry of the controller's group holds the events of one decision, in order; nodes
@@ -55,7 +55,9 @@ class NodeRegistered:
 
     @property
     def host_id(self) -> NodeId:
-        """The id that identifies this node's host. A host can run several nodes, and is named after its main one."""
+        """The id that identifies this node's host. A host can run several node processes, and takes the node id of its
+        main process.
+        """
         return self.parent or self.id.node
 
 
@@ -164,8 +166,8 @@ class OperationKind(IntEnum):
 
     @property
     def written(self) -> OperationKind:
-        """The operation kind to store in the log and report in the API. For compatibility with older releases, a
-        rebalance is encoded as adding node 0.
+        """The kind of cluster operation to store in the log and report in the API. For compatibility with older
+        releases, a rebalance is encoded as adding node 0.
 
         Node 0 does not exist, and this encoding lets releases without balancing read the event. If such a release leads
         the controller, it finishes the moves in progress and begins no others, and the balance can be cancelled.
@@ -267,7 +269,7 @@ def encode(events: Sequence[Event]) -> bytes:
 
 
 def encode_truncation(raft_start: LogIndex) -> bytes:
-    """Encode the command that removes the entries before `raft_start` from the log. It has no events."""
+    """Encode the command that deletes the metadata log entries before the index `raft_start`. It carries no events."""
     return storage_pb2.MetadataRecord(raft_start=raft_start).SerializeToString()
 
 

@@ -79,8 +79,8 @@ class Binding:
 
 
 class Bindings(Collection[Binding]):
-    """The bindings of an exchange in an image, in the order in which they were added. Lookups, additions and removals
-    stay fast with thousands of bindings.
+    """The bindings of an exchange in the cluster metadata, in the order in which they were added. Lookups, additions
+    and removals stay fast with thousands of bindings.
     """
 
     __slots__ = ("next_position", "positions")
@@ -98,8 +98,8 @@ class Bindings(Collection[Binding]):
 
     @classmethod
     def restored(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
-        """Rebuild an exchange's bindings from a metadata snapshot. `positions` maps each binding to its place in the
-        order of creation, and must be sorted by that.
+        """Rebuild an exchange's bindings from a metadata snapshot. `positions` maps each binding to its creation
+        sequence number, and must be in that order.
         """
         bindings = cls()
         bindings.positions, bindings.next_position = SharedMap(positions), next_position
@@ -127,7 +127,9 @@ class Bindings(Collection[Binding]):
         return after
 
     def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
-        """Return the bindings that were added or removed since `before`, in order, or None if that is unknown."""
+        """Return the bindings that were added or removed since the older set of bindings `before`, in order, or None if
+        that is unknown.
+        """
         return self.positions.touched_since(before.positions) if isinstance(before, Bindings) else None
 
 

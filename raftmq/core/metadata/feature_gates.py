@@ -168,8 +168,8 @@ def batch_bytes_max(cluster_version: int) -> int:
 
 
 def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
-    """Return the queue `settings`, with those added in version DUE_TIMES or later reset to their defaults if the
-    cluster version is older than that.
+    """Return the queue `settings` that this cluster version can store. If it is older than the version DUE_TIMES, the
+    settings that were added in DUE_TIMES or later are reset to their defaults.
 
     Front ends use this so that their clients can still create queues during an upgrade.
     """

@@ -94,7 +94,9 @@ class TopicRecord:
 
     @property
     def replicas(self) -> int:
-        """The number of replicas per partition. It is below `replication_factor` after a restore to fewer nodes."""
+        """The number of replicas per partition. It is below `replication_factor` if a backup was restored onto fewer
+        nodes.
+        """
         return max((len(partition.replicas) for partition in self.partitions), default=self.replication_factor)
 
 
@@ -112,7 +114,7 @@ class OperationState(IntEnum):
 
 @frozen
 class OperationRecord(events.OperationStarted):
-    """A long-running cluster operation in the image. `wall_ms` is when it started."""
+    """A long-running cluster operation in the metadata image. `wall_ms` is when it started."""
 
     state: OperationState = OperationState.RUNNING
     reason: str = ""
@@ -227,14 +229,16 @@ class MetadataImage:
         return None if name is None else self.topics[name]
 
     def queue_groups_of(self, topic_id: int) -> tuple[QueueGroupRecord, ...]:
-        """Return a topic's queue groups, ordered by id."""
+        """Return a topic's work queues (queue groups), ordered by id."""
         return self.queue_groups_by_topic.get(topic_id, ())
 
     def partitions(self) -> Iterator[tuple[TopicRecord, PartitionRecord]]:
         return ((topic, partition) for topic in self.topics.values() for partition in topic.partitions)
 
     def partition(self, group: GroupId) -> tuple[TopicRecord, PartitionRecord] | None:
-        """Return the topic and partition that `group` replicates, or None if there is no such partition."""
+        """Return the topic and partition that the Raft group `group` replicates, or None if there is no such
+        partition.
+        """
         found = self.groups.get(group)
         if found is None:
             return None
@@ -262,7 +266,7 @@ class MetadataImage:
         return topic_id < self.next_topic_id
 
     def running(self) -> list[OperationRecord]:
-        """Return the operations that have not ended, oldest first."""
+        """Return the cluster operations, such as node drains, that have not ended, oldest first."""
         return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
 
     def moves_of(self, operation: int) -> list[PartitionRecord]:
@@ -302,8 +306,9 @@ class MetadataImage:
         )
 
     def replay(self, event: Event) -> MetadataImage:
-        """Return the image after `event`. The caller sets the new version with `at`. Raises PoisonEntry if the event
-        contradicts the image."""
+        """Return the metadata image after `event`. The caller sets the new version with `at`. Raises PoisonEntry if the
+        event contradicts the image.
+        """
         if isinstance(event, QueueGroupEvent):
             return replay_queue_group(self, event)
         if isinstance(event, QuotaEvent):
@@ -365,11 +370,11 @@ class MetadataImage:
                 return self._end(event)
 
     def at(self, version: LogIndex) -> MetadataImage:
-        """Return this image with a new version, which is the log index of the replayed entry."""
+        """Return this metadata image with a new version, which is the log index of the replayed entry."""
         return replace(self, version=version)
 
     def reindexed(self) -> MetadataImage:
-        """Return the image with its indexes rebuilt from its records. Snapshots store only the records."""
+        """Return the metadata image with its lookup indexes rebuilt, since snapshots do not store them."""
         by_topic: dict[int, tuple[QueueGroupRecord, ...]] = {}
         for _, group in sorted(self.queue_groups.items()):
             by_topic[group.topic_id] = (*by_topic.get(group.topic_id, ()), group)

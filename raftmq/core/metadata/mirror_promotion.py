@@ -10,7 +10,8 @@ from raftmq.errors import NotReady, UnknownTopic
 
 
 def promote_topic(image: MetadataImage, topic_id: int, fenced_partitions: int) -> list[Event]:
-    """Make a mirrored topic writable, given that its first `fenced_partitions` partitions reject the mirror.
+    """Make a mirrored topic writable. `fenced_partitions` is the number of its partitions that already reject the
+    mirror's writes, and must cover all of them.
 
     Raises UnknownTopic, or NotReady if the mirror has added a partition that is not fenced.
     """

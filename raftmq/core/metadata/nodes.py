@@ -27,7 +27,8 @@ _HOST = re.compile(r"[!-.0-Z\\^-~]{1,253}")
 
 
 def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
-    """Register a node with its id and addresses. Returns no events if the image has the same registration already.
+    """Register a node with its id and addresses. Returns no events if the cluster metadata already has the same
+    registration.
 
     Raises InvalidArgument, or PreconditionFailed: the node id is registered with another disk, the disk was removed
     from the cluster or is an older copy, the node has changed hosts, or it does not understand the cluster version.

@@ -1,4 +1,4 @@
-"""Which nodes get replicas, which replicas should lead, and which nodes vote on the metadata. Pure functions.
+"""Pure functions that choose the nodes for replicas, the preferred leaders, and the voters of the controller quorum.
 
 **Replicas** of a new partition are chosen by these rules, the most important first: they are on distinct hosts; they
 are in as many racks as possible; racks and nodes hold equally many replicas, counting those that they hold already; and
@@ -272,8 +272,8 @@ def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: 
 
 
 def _hand_over(source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]) -> None:
-    """Move one preferred leadership from `source` to `target` indirectly, by changing the leader of each partition on
-    the path of intermediate nodes in `came_by`.
+    """Shift one preferred leadership from node `source` to node `target` through a chain of intermediate nodes, each of
+    which gains one leadership and gives up another. `came_by` describes the chain.
 
     Each node on the chain becomes the leader of the partition through which the search reached it.
     """
@@ -305,7 +305,7 @@ def plan_transfers(
     limit: int,
     resting: Collection[GroupId] = (),
 ) -> list[Transfer]:
-    """Return at most `limit` transfers to preferred leaders, sorted by group.
+    """Plan at most `limit` leadership transfers to preferred leaders, sorted by Raft group id.
 
     `leaders` has the known leaders, and `in_sync` the nodes whose replicas are in sync. A group that is missing from
     either gets no transfer. `session_ms` is the age of each node's session. The groups in `resting` get no transfer
@@ -355,7 +355,7 @@ def plan_voters(
     match_index: Mapping[ReplicaId, LogIndex],
     silent: Collection[ReplicaId] = (),
 ) -> MembershipPlan:
-    """Plan the next change of the controller group's configuration.
+    """Plan the next membership change of the controller's Raft group.
 
     `membership` is the current, committed configuration. `match_index` is the last log index that each member holds
     durably, and `silent` has the members that do not respond.

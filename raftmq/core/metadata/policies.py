@@ -1,4 +1,4 @@
-"""Stores policies in the cluster metadata, and finds the one that applies to a name.
+"""Stores RabbitMQ-style policies in the cluster metadata, and finds the one that applies to a queue or exchange name.
 
 A policy gives settings to all queues or exchanges of a virtual host whose names match its pattern. As in RabbitMQ, only
 the matching policy with the highest priority applies, together with one operator policy. ``policy_definitions`` has the
@@ -113,7 +113,9 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
 
 @lru_cache(POLICIES_MAX)
 def compiled(pattern: str) -> SearchPattern:
-    """Compile the regular expression by which a policy selects names. Raises ValueError if it is invalid."""
+    """Compile the regular expression by which a policy selects queues and exchanges by name. Raises ValueError if it is
+    invalid.
+    """
     return SearchPattern(pattern)
 
 

@@ -65,7 +65,7 @@ _UNKNOWN_TO = {
 
 
 def normalized(text: str) -> str:
-    """Validate a definition in JSON, and return it in the form that is stored. Raises InvalidArgument."""
+    """Validate a policy definition in JSON, and return it in the form that is stored. Raises InvalidArgument."""
     if (size := len(text.encode())) > DEFINITION_BYTES_MAX:
         raise InvalidArgument(f"must be at most {DEFINITION_BYTES_MAX} bytes long, not {size}", field=_FIELD)
     try:
@@ -87,7 +87,7 @@ def normalized(text: str) -> str:
 
 
 def check_key(key: str, value: object) -> None:
-    """Raise InvalidArgument unless a definition may have this key with this value."""
+    """Raise InvalidArgument unless a policy definition may have this key with this value."""
     problem = ""
     if key in _LIMITS:
         low, high = _LIMITS[key]
@@ -115,7 +115,7 @@ def encode(definition: Definition) -> str:
 
 @lru_cache(16_384)
 def decode(text: str) -> Definition:
-    """Parse a stored definition."""
+    """Parse a stored policy definition."""
     return MappingProxyType(json.loads(text))
 
 
@@ -167,7 +167,7 @@ def effective_arguments(arguments: Mapping[str, Any], definition: Definition) ->
 def effective_settings(
     topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
-    """Return the settings that are in force for a queue group of `topic`.
+    """Return the settings of a work queue (queue group) on `topic`, after its policies have been applied.
 
     `arguments` are those of the AMQP queue that the group stands for, or None for any other group. They distinguish a
     value that the application has chosen from a default, which a policy replaces.

@@ -1,4 +1,4 @@
-"""Decides the events that bring queues and exchanges in line with the policies.
+"""Computes the metadata events that apply the current policies to the queues and exchanges that they match.
 
 Only the controller leader matches patterns against durable queues and exchanges, and it writes the complete result to
 the log. Replay therefore stays cheap, and does not depend on how a release matches or merges. The code that delivers
@@ -43,8 +43,8 @@ def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
 
 
 def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy | None:
-    """Return the policies that should apply to a topic's queue groups, or None if none do. A topic without queue groups
-    is not a queue, and gets no policy.
+    """Return the policies that should apply to a topic's work queues (queue groups), or None if none do. A topic
+    without queue groups is not a queue, and gets no policy.
 
     ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes. A mirrored topic gets no
     policy until it is promoted, because a policy could remove messages that the source still holds.

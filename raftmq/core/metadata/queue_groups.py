@@ -1,4 +1,4 @@
-"""Stores queue groups in the cluster metadata, and validates requests that change them.
+"""Stores work queues (queue groups) in the cluster metadata, and validates requests that change them.
 
 A queue group is a set of workers that consume a topic as a shared queue.
 
@@ -46,7 +46,7 @@ _NONE = GroupId(2**64)
 
 @frozen
 class QueueGroupSet:
-    """A group was created, or its settings were altered. Each replayed event raises the group's version by one."""
+    """An event that creates a queue group or alters its settings. Each such event raises the group's version by one."""
 
     id: int
     """Counts from 1. An id is never reused, not even for a new group with the name of a deleted group."""
@@ -57,7 +57,7 @@ class QueueGroupSet:
 
 @frozen
 class QueueGroupRecord(QueueGroupSet):
-    """A queue group in the metadata image."""
+    """A work queue (queue group) in the metadata image."""
 
     version: int = 1
     """Grows by one whenever the settings are altered."""
@@ -70,15 +70,15 @@ class QueueGroupRecord(QueueGroupSet):
 
     @property
     def own_settings(self) -> QueueSettings:
-        """The group's settings as the user configured them, before policies override any. Edits must start
-        from these.
+        """The queue group's settings as the user configured them, before policies override any. Edits must start from
+        these.
         """
         return self.overridden or self.settings
 
 
 @frozen
 class QueueGroupOverridden:
-    """A policy changed the settings that are in force for a group. The group's version rises by one."""
+    """A policy changed the settings that are in force for a queue group. The group's version rises by one."""
 
     id: int
     settings: QueueSettings
@@ -94,7 +94,9 @@ QueueGroupEvent = QueueGroupSet | QueueGroupOverridden | QueueGroupDeleted
 
 @frozen
 class SetQueueGroup:
-    """A request to create a group, or to alter its settings. With ``only_new``, an existing group is not altered."""
+    """A request to create a queue group, or to alter its settings. With ``only_new``, an existing group is
+    not altered.
+    """
 
     topic: str
     name: str
@@ -105,8 +107,9 @@ class SetQueueGroup:
 
 
 def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSet]:
-    """Create a group, or alter its settings. Returns no events if the group has them already. Raises InvalidArgument,
-    UnknownTopic, UnexpectedVersion, or PreconditionFailed (the topic has too many groups)."""
+    """Create a queue group, or alter its settings. Returns no events if the group has them already. Raises
+    InvalidArgument, UnknownTopic, UnexpectedVersion, or PreconditionFailed (the topic has too many groups).
+    """
     check_group_name(request.name)
     topic_id = _topic_id(image, request.topic)
     known = find(image, topic_id, request.name)
@@ -172,17 +175,17 @@ def _topic_id(image: MetadataImage, name: str) -> int:
 
 
 def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | None:
-    """Find a topic's group by its name."""
+    """Find a topic's queue group by its name."""
     return next((group for group in image.queue_groups_of(topic_id) if group.name == name), None)
 
 
 def check_group_name(name: str) -> None:
-    """Raise InvalidArgument if `name` is not a valid group name."""
+    """Raise InvalidArgument if `name` is not a valid queue group name."""
     check_name(name, "group", GROUP)
 
 
 def check_settings(settings: QueueSettings) -> None:
-    """Validate a group's settings. Raises InvalidArgument, which names the field of the request."""
+    """Validate a queue group's settings. Raises InvalidArgument, which names the field of the request."""
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
@@ -227,7 +230,8 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
 
 
 def _has_dead_letter_cycle(image: MetadataImage, request: SetQueueGroup) -> bool:
-    """Return whether the group's dead-letter topic leads to a cycle, so that dead letters could return to its topic.
+    """Return whether the queue group's dead-letter topic leads to a cycle, so that dead letters could return to its
+    topic.
 
     The search follows the dead-letter topic of this group, then those of that topic's groups, and so on.
     """

@@ -1,4 +1,5 @@
-"""Encodes the metadata image as rows, and decodes it again. Together the rows are the snapshot of the metadata log.
+"""Encodes the metadata image as key-value pairs on disk, and decodes it again. Together the pairs are the snapshot of
+the metadata log.
 
 Each record of the image has its own row, so the cost of storing a change does not depend on the size of the image. A
 key starts with one byte for its `Table`. Numbers in keys have 8 bytes and are big-endian, so that rows sort in the
@@ -46,7 +47,9 @@ _Rows = list[tuple[bytes, bytes]]
 
 
 class Table(IntEnum):
-    """The kind of a metadata row: the first byte of its key. The numbers are on disk, so never change or reuse one."""
+    """The type of an entry in the stored metadata snapshot, which is the first byte of its key. The numbers are on
+    disk, so never change or reuse one.
+    """
 
     HEADER = 0
     NODES = 1
@@ -99,14 +102,16 @@ the same settings.
 
 
 def header(image: MetadataImage, applied: storage_pb2.AppliedRow) -> tuple[bytes, bytes]:
-    """Return the row that holds the counters of `image` and the log position that it corresponds to."""
+    """Return the header entry of a metadata snapshot, which holds the counters of `image` and its position in
+    the log.
+    """
     row = rows_pb2.MetadataHeaderRow(applied=applied, **{name: getattr(image, name) for name in _COUNTERS})
     return Table.HEADER.key(), row.SerializeToString()
 
 
 def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | None]:
-    """Return the row writes and deletions that update the stored metadata snapshot from `before` to `after`. The header
-    row is not included.
+    """Return the key-value writes and deletions that update the stored metadata snapshot from `before` to `after`. The
+    snapshot's header is not included.
 
     `after` must descend from `before`. Every image descends from the empty image.
     """
@@ -150,7 +155,7 @@ def _encode_settings(settings: TopicSettings | QueueSettings) -> bytes:
 def _table_changes(
     table: Table, message: type[Message], before: Mapping[Any, Any], after: Mapping[Any, Any]
 ) -> Iterator[Change]:
-    """Yield the row writes and deletions for the entries that changed between two versions of a mapping."""
+    """Yield the key-value writes and deletions for the entries that changed between two versions of a mapping."""
     for key in changed_keys(before, after):
         yield table.key(key), _encode(message, after[key]) if key in after else None
 
@@ -220,7 +225,7 @@ def _rule_changes(before: Rules, after: Rules) -> Iterator[Change]:
 
 
 def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storage_pb2.AppliedRow]:
-    """Return the image that the rows hold, and the log position that it corresponds to.
+    """Decode the key-value pairs of a snapshot, and return the metadata image and its position in the log.
 
     Raises ValueError or KeyError if the rows are malformed, are incomplete, or have fields that this version lacks.
     """
@@ -252,7 +257,9 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
 
 
 def _only(message: type[Message], rows: _Rows) -> Any:
-    """Parse the single row of a snapshot table as `message`, or return an empty message if there is no row."""
+    """Parse the only stored value of one type in a metadata snapshot as `message`, or return an empty message if there
+    is none.
+    """
     ((_, value),) = rows or [(b"", b"")]
     return parse_strictly(message, value)
 

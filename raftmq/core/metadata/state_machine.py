@@ -1,4 +1,4 @@
-"""The state machine of the controller's group. It applies the committed log of group 0 to the metadata image.
+"""The controller's state machine, which applies the committed metadata log (Raft group 0) to the metadata image.
 
 From cluster version 13 on, the image is stored as rows (``snapshot_codec.py``) and the log is truncated, so a node
 starts from the rows. Before that version nothing is stored and the whole log is kept, because a node may still be
@@ -34,7 +34,7 @@ class MetadataMachine(StateMachine):
 
     @property
     def has_snapshots(self) -> bool:
-        """Whether the cluster version allows storing the image and truncating the log."""
+        """Whether the cluster version allows metadata snapshots and truncation of the metadata log."""
         return self.image.cluster_version >= METADATA_SNAPSHOTS
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
@@ -65,13 +65,16 @@ class MetadataMachine(StateMachine):
         return happened
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return the metadata as storage rows in key order, from which `restore` rebuilds the current state."""
+        """Return the metadata as key-value pairs for storage, in key order, from which `restore` rebuilds the current
+        state.
+        """
         changes = self._changes_since(MetadataImage())
         return [(StateKind.METADATA, key, value) for key, value in changes if value is not None]
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
-        """Return the rows that have changed since the last call, in key order. They must be written in one batch. The
-        first call after the cluster version allows snapshots returns the whole image."""
+        """Return the key-value pairs of the metadata snapshot that changed since the last call, in key order. They must
+        be written to disk atomically. The first call after the cluster version allows snapshots returns all of them.
+        """
         if not self.has_snapshots or self._stored_index == self.applied_index:
             return []
         changes = self._changes_since(self._stored_image)

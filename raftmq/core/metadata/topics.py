@@ -74,7 +74,7 @@ class TopicPolicy:
 
 @frozen
 class CreateTopic:
-    """A request to create a topic. 0 stands for the cluster's default."""
+    """A request to create a topic. A setting of 0 stands for the cluster's default."""
 
     name: str
     partitions: int = 0
@@ -120,7 +120,7 @@ class AlterTopic:
 def create_topic(
     image: MetadataImage, request: CreateTopic, policy: TopicPolicy, unreachable: Collection[NodeId] = ()
 ) -> list[Event]:
-    """Create a topic with its queue groups, and choose the nodes for its replicas.
+    """Create a topic with its work queues (queue groups), and choose the nodes for its replicas.
 
     `unreachable` lists the nodes that seem to be down but are not fenced yet: see ``placement.eligible``.
 

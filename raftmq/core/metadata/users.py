@@ -41,7 +41,7 @@ _NAME = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
 
 @frozen
 class UserSet:
-    """A user was added, or got another password. The image keeps this event as the user's record."""
+    """An event that adds a user or changes a password. The metadata image stores this event as the user's entry."""
 
     name: str
     version: int
@@ -72,8 +72,8 @@ class ClusterSecretSet:
 
 @frozen
 class SealsRequired:
-    """From this time on, the headers that name a new record's sender or a dead letter's origin are trusted only if a
-    node has signed them with an HMAC (a seal).
+    """An event that turns on header signature checks. From then on, the headers that name a new record's sender or a
+    dead letter's origin are trusted only if a node has signed them with an HMAC.
 
     This event occurs once. See ``records.header_signatures``.
     """
@@ -92,7 +92,9 @@ class SessionEnded:
 
 @frozen
 class AccessKeyMade:
-    """An access key was created. The image keeps this event as the key's record. Its user need not have a password."""
+    """An access key was created. The metadata image stores this event as the key's entry. Its user need not have a
+    password.
+    """
 
     key_id: str
     user: str
@@ -287,7 +289,8 @@ def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
 
 
 def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
-    """Start requiring HMAC seals on the sender and origin headers of new records, unless that is already so.
+    """Start requiring HMAC signatures on the headers that name a new record's sender or a dead letter's origin, unless
+    they are already required.
 
     `secret` becomes the cluster secret if there is none yet.
     """

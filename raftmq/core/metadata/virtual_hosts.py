@@ -22,7 +22,7 @@ VIRTUAL_HOSTS_MAX = 10_000
 
 @frozen
 class VirtualHostCreated:
-    """A virtual host was created. The image keeps this event as its record."""
+    """A virtual host was created. The metadata image stores this event as its entry."""
 
     name: str
 

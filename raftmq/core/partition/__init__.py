@@ -1,1 +1,3 @@
-"""The deterministic state machine of a partition: producers, transactions, queue groups and log bounds."""
+"""The deterministic state machine of a partition: producers, transactions, work queues (queue groups) and log
+bounds.
+"""

@@ -65,8 +65,8 @@ NEWEST_VERSION = DUE_VERSION
 
 @frozen
 class TickCommand:
-    """A command without content that advances the partition's clock to the timestamps of its log entry. The leader
-    proposes it only when a timer, such as a lease expiry, is due.
+    """A no-op command whose log entry only carries a timestamp, which advances the partition's clock. The leader
+    proposes it only when a timer, such as a message's visibility timeout, is due.
     """
 
 
@@ -92,8 +92,8 @@ class WindowCommand:
 
 @frozen
 class CompactionPoint:
-    """A checkpoint that says when (`wall_ms`) log compaction up to the offset `before` was proposed. It determines when
-    the tombstones before that offset may be removed.
+    """Records the time (`wall_ms`) at which log compaction up to the offset `before` was proposed. The retention period
+    of the tombstones before that offset is measured from this time.
     """
 
     before: Offset

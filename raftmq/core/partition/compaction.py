@@ -48,8 +48,8 @@ POINTS_MAX = 16
 def accepted(
     present: CompactCommand | None, asked: CompactCommand, most: Offset, last: LogIndex
 ) -> CompactCommand | None:
-    """Return the new log compaction target: `asked` if it is within bounds and does not move backwards, and otherwise
-    the current target, `present`.
+    """Return the log compaction command that is in force after `asked` is applied. That is `asked` if its offsets are
+    within bounds and do not move backwards, and otherwise the current command, `present`.
 
     `last` is the index of the entry, and `most` is the highest offset allowed. The result is the same on every replica.
     """
@@ -67,8 +67,8 @@ def accepted(
 def following(
     present: CompactCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
 ) -> CompactCommand:
-    """Build the next command that advances log compaction, up to the offset `before`. `present` is the current one, and
-    `wall_ms` is the timestamp of the new log entry.
+    """Build the command that advances log compaction to the offset `before`. `present` is the compaction command in
+    force, and `wall_ms` is the timestamp of the new log entry.
     """
     points = [] if present is None else [point for point in present.points if point.before > deletions_before]
     if before > (present.before if present is not None else 0):

@@ -63,7 +63,7 @@ DEFAULT_WINDOW = Window(10_000, 10 * 60 * 1000)
 
 @frozen
 class NamedBatch:
-    """What the partition remembers about a batch with a message id."""
+    """The deduplication entry for a batch with a message id: its record count, checksum and position in the log."""
 
     number: int
     """The sequence number of the id, which counts the ids that the partition remembered before it."""
@@ -118,7 +118,8 @@ class NamedBatch:
 
 
 def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
-    """Return the earlier batch `known` after verifying that `batch`, which reuses its message id, is a retry of it.
+    """Serialise this deduplication entry for storage as the protobuf message ``MessageIdRow``. Its storage key is
+    `number`.
 
     Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
     """
@@ -132,7 +133,7 @@ def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
 
 
 class MessageIdTable:
-    """The message ids that a partition remembers, as of the last applied entry."""
+    """The message ids that a partition remembers for deduplication, as of the last applied entry."""
 
     def __init__(
         self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = (), purged_below: int = 0
@@ -156,7 +157,9 @@ class MessageIdTable:
         return iter(self._order)
 
     def get(self, message_id: str) -> NamedBatch | None:
-        """Return the batch with this id. The caller must check whether it is still in the window."""
+        """Return the deduplication entry for this message id. The caller must check whether it is still in the
+        deduplication window.
+        """
         return self._batches.get(message_id)
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
@@ -169,15 +172,15 @@ class MessageIdTable:
         return None if known is None else same_batch(known, batch)
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """Return the first batch with this message id, or None if there is none in the deduplication window at
+        """Return the first batch with this message id, or None if there is none in the deduplication window at the time
         `log_tick`.
         """
         known = self._batches.get(message_id)
         return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
 
     def is_purged(self, batch: NamedBatch) -> bool:
-        """Return whether this deduplication entry belongs to a single record that was purged from its queue, so that
-        its id may be used again.
+        """Return whether this deduplication entry is for a single message that a queue purge removed, so that its
+        message id may be used again.
         """
         return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
 
@@ -198,7 +201,7 @@ class MessageIdTable:
         return named
 
     def forget(self, log_tick: int) -> list[NamedBatch]:
-        """Forget and return the batches that are outside the window at `log_tick`."""
+        """Remove and return the entries that have left the deduplication window by the time `log_tick`."""
         gone: list[NamedBatch] = []
         while self._order and not self._counts(self._order[0], log_tick):
             gone.append(batch := self._order.popleft())
@@ -231,12 +234,12 @@ class MessageIdOverlay:
         """Ids with a lower number expired under an earlier window, and stay forgotten."""
 
     def __len__(self) -> int:
-        """Return the number of batches and windows that are proposed but not yet applied."""
+        """Return the number of batches and deduplication window changes that are proposed but not yet applied."""
         return len(self._noted)
 
     @property
     def window(self) -> Window:
-        """The window that applies once everything proposed is applied."""
+        """The deduplication window that will be in force once all proposed entries are applied."""
         return self._table.window if self._window is None else self._window
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
@@ -331,7 +334,8 @@ class Overlay:
         self._producers.note(batch, placement)
 
     def originals(self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()) -> list[NamedBatch | None]:
-        """Return, for each record id, the earlier record that it duplicates at `log_tick`, or None if it is new.
+        """Return, for each record's deduplication id, the earlier record with that id in the deduplication window at
+        the time `log_tick`, or None if the id is new.
 
         If an id is not found, the record's former id is looked up.
         """

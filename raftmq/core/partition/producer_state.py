@@ -113,7 +113,9 @@ class BatchMetadata:
         )
 
     def encode(self) -> bytes:
-        """Return this batch as a part of a serialised ProducerRow."""
+        """Encode this batch's metadata as a part of the producer's persisted state (the protobuf message
+        ``ProducerRow``).
+        """
         row = storage_pb2.ProducerRow()
         row.batches.add(
             first_sequence=self.first_sequence,
@@ -347,7 +349,8 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
 
 
 class ProducerTable:
-    """The applied state of a partition's producers. Each expires `expiry_ms` of log time after its last batch.
+    """The applied state of a partition's idempotent producers. Each expires `expiry_ms` after its last batch, measured
+    on the monotonic clock that log entries carry.
 
     The number of producers is not capped, because forgetting one early could store its retry twice. A caller can use
     ``len`` to reject new producers before there are too many.
@@ -367,20 +370,20 @@ class ProducerTable:
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
-        """Return whether the producer has expired. It never does in an open transaction, whose marker needs its
-        state.
+        """Return whether the producer has expired. It never does during an open transaction, because the commit or
+        abort marker needs its state.
         """
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """Return the producer's state, or None if it is unknown or has expired at `log_tick`."""
+        """Return the producer's state, or None if it is unknown or has expired by the time `log_tick`."""
         state = self._states.get(producer_id)
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
         """Decide whether `batch` is new or a duplicate, from its producer's epoch and sequence numbers. `log_tick` is
-        the log time of the entry that will carry the batch. Raises FencedProducer, OutOfOrderSequence, UnknownProducer,
-        InvalidArgument or NotReady if it must be rejected.
+        the timestamp of the log entry that will carry the batch. Raises FencedProducer, OutOfOrderSequence,
+        UnknownProducer, InvalidArgument or NotReady if it must be rejected.
         """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
@@ -390,7 +393,7 @@ class ProducerTable:
         self._states[producer_id] = state
 
     def expire(self, log_tick: int) -> list[ProducerId]:
-        """Remove and return the producers that have expired at `log_tick`."""
+        """Remove and return the producers that have expired by the time `log_tick`."""
         expired: list[ProducerId] = []
         for producer_id, state in self._states.items():
             if log_tick - state.log_tick < self.expiry_ms:
@@ -403,7 +406,8 @@ class ProducerTable:
 
 
 class ProducerOverlay:
-    """The leader's view of its producers: the applied `table`, and on top of it the leader's own uncommitted batches.
+    """The leader's view of producer sequence numbers: the applied state in `table`, plus the batches that the leader
+    has proposed but not applied yet.
 
     A leader decides on a batch before the earlier batches are committed. The overlay holds the producer states that
     those batches will produce, so that each decision is the same as if they had been applied. The caller must follow
@@ -470,7 +474,7 @@ class ProducerOverlay:
                 del self._states[producer_id]
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """Return the producer's state at `log_tick`, as it will be once all proposed entries are applied."""
+        """Return the producer's state at the time `log_tick`, as it will be once all proposed entries are applied."""
         noted = self._states.get(producer_id)
         if noted is None:
             return self._table.get(producer_id, log_tick)

@@ -90,7 +90,8 @@ class _Batch:
 
 
 class PartitionMachine(StateMachine):
-    """The state machine of one partition replica, which tracks offsets, producers, transactions and queue groups.
+    """The state machine of one partition replica, which tracks offsets, producers, transactions and work queues (queue
+    groups).
 
     The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_rows`) as
     rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
@@ -125,8 +126,8 @@ class PartitionMachine(StateMachine):
 
     @property
     def whole_from(self) -> Offset:
-        """The earliest offset at which a queue group can start, since queue groups do not read the compacted
-        segment.
+        """The earliest offset at which a work queue (queue group) can start. Queues do not read the compacted part of
+        the log.
         """
         return (
             self.log_start_offset
@@ -194,7 +195,9 @@ class PartitionMachine(StateMachine):
         return answers
 
     def take_rows(self) -> list[StateRow]:
-        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
+        """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
+        must be written to disk atomically.
+        """
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -214,7 +217,9 @@ class PartitionMachine(StateMachine):
         return rows + self.queues.take_rows()
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
+        this state from them.
+        """
         states = sorted(self.producers, key=lambda item: item[0])
         return [
             self._applied_row(),
@@ -325,8 +330,8 @@ class PartitionMachine(StateMachine):
         self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
 
     def _check_settlements(self, entry: LogEntry) -> tuple[Settle, ...]:
-        """Decode and validate the queue acknowledgements and other settlements that are stored with a record batch.
-        Raises PoisonEntry if they are invalid, since the leader has already validated them.
+        """Decode and validate the queue acknowledgements and rejections that are stored with a record batch. Raises
+        PoisonEntry if they are invalid, since the leader has already validated them.
         """
         try:
             settles = read_settles(entry.inline)
@@ -456,7 +461,7 @@ class PartitionMachine(StateMachine):
 
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
-        or a record that a queue group or an open transaction still needs.
+        or a record that a work queue or an open transaction still needs.
         """
         asked, stable = min(offset, self.next_offset), self.last_stable_offset
         wanted = max(self.log_start_offset, min(asked, stable))

@@ -43,7 +43,9 @@ class StoredHeader(Protocol):
 
 @frozen
 class Aborted:
-    """An aborted transaction. It consists of the producer's transactional batches from `first_offset` to `marker`."""
+    """An aborted transaction. It consists of the producer's transactional batches from `first_offset` to the offset of
+    its abort marker, `marker`.
+    """
 
     producer_id: ProducerId
     first_offset: Offset
@@ -51,7 +53,9 @@ class Aborted:
     """The offset of its abort marker."""
 
     def encode(self) -> bytes:
-        """Serialise the transaction as an AbortedTransactionRow, whose key is `marker`."""
+        """Serialise the transaction for storage as the protobuf message ``AbortedTransactionRow``. Its storage key is
+        `marker`.
+        """
         fields = to_fields(self)
         del fields["marker"]
         return storage_pb2.AbortedTransactionRow(**fields).SerializeToString()
@@ -133,8 +137,9 @@ class Transactions:
             self.began = base_offset
 
     def skip_from(self, offset: Offset) -> None:
-        """Record that the log has a control batch that is not a transaction marker at `offset`, so that reads from
-        there on are filtered even if the partition has never had a transaction.
+        """Record that the log has a control batch at `offset` that is not a transaction marker, such as a mirror's
+        offset gap. Reads from there on must filter out control batches, even if the partition has never had a
+        transaction.
         """
         if self.began is None:
             self.began = offset

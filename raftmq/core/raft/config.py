@@ -1,4 +1,4 @@
-"""The tuning parameters of one Raft group, in ticks and bytes."""
+"""The timeouts and size limits of one Raft group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forced reconfiguration, which lets a group continue after it has permanently lost a majority of its replicas.
+"""Forced reconfiguration, which lets a Raft group continue after it has permanently lost a majority of its replicas.
 
 It has no other use.
 
@@ -47,13 +47,15 @@ _PART = 1 << 10
 
 
 def era(term: Term) -> int:
-    """Return the number of forced recoveries that preceded `term`."""
+    """Return how many forced recoveries from quorum loss preceded `term`. Each recovery skips to a new block
+    of terms.
+    """
     return term // ERA
 
 
 def next_era(newest: Term, leader: ReplicaId) -> Term:
-    """Return the term in which `leader` becomes the sole voter in a forced recovery from quorum loss. It is the start
-    of that node's share of the next block of terms (era), far above any term that the lost replicas can reach.
+    """Return the term in which `leader` becomes the sole voter in a forced recovery from quorum loss. It is far above
+    any term that the lost replicas can reach, and depends on the node id of `leader`.
 
     `newest` is the highest term of any surviving replica.
     """
@@ -67,7 +69,7 @@ class ForcedReconfiguration:
 
     def stand_back(self, term: Term, now: Tick) -> None:
         """Prepare for a forced recovery from quorum loss (step 1). The replica enters `term` as a follower that is
-        marked as possibly missing entries (suspect), so it does not vote.
+        marked as possibly missing entries, so it does not vote.
 
         Raises MembershipRefused if this replica's term is already `term` or higher.
         """
@@ -81,7 +83,7 @@ class ForcedReconfiguration:
         core.set_suspect(True)
 
     def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
-        """Complete a forced recovery (step 2) by making this replica the only voter and the leader.
+        """Complete a forced recovery from quorum loss (step 2) by making this replica the only voter and the leader.
 
         Every surviving replica must have durably completed ``stand_back`` in `term`. Raises MembershipRefused.
         """

@@ -1,4 +1,4 @@
-"""The core's view of the log, which holds only the term of each index and no entries.
+"""The Raft core's view of the log, which holds only the term of each index and no entries.
 
 Terms never decrease along a log, so a few *runs* of (term, first index) describe it completely:
 
@@ -196,8 +196,8 @@ class Durability:
             mark.durable_to = min(mark.durable_to, kept)
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
-        """Record that the disk write identified by `term` and the last log `index` (its persistence mark) has
-        completed, and return whether it was in flight.
+        """Record that a disk write has completed, and return whether it was in flight. The write is identified by its
+        `term` and last log `index`, which together are called its mark.
 
         If several marks in flight are equal, the oldest one is matched.
         """

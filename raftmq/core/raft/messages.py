@@ -1,4 +1,4 @@
-"""Messages between the replicas of one group.
+"""Messages between the replicas of one Raft group.
 
     candidate  -- RequestVote ------->  everyone     (``pre_vote`` first; dissertation, section 9.6)
     everyone   -- VoteReply --------->  candidate

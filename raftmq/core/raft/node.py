@@ -160,7 +160,7 @@ class Transitions:
         standing.start()
 
     def campaign(self, transfer: bool = False) -> None:
-        """Enter a new term and ask for votes. `transfer` means that the leader ordered the election."""
+        """Enter a new term and ask for votes. `transfer` means that the election is part of a leadership transfer."""
         standing = Candidate(self._core)
         self._core.set_role(standing)
         standing.start(transfer)
@@ -321,8 +321,8 @@ class RaftNode(ForcedReconfiguration):
             self._core.role.member_restarted(member, is_new_process)
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """Report that the disk writes of every Ready are durable, up to the Ready with this `term` and last log `index`
-        (its persistence mark).
+        """Report that the disk writes of all Raft output batches (``Ready``) are durable, up to the one with this
+        `term` and last log `index`. That pair is called its mark.
 
         Call this at most once per Ready, in order, because equal marks are matched to the oldest Ready. Late or stale
         marks are ignored.
@@ -379,7 +379,9 @@ class RaftNode(ForcedReconfiguration):
         snapshot_reply(core, meta.index)
 
     def compact(self, start_index: LogIndex) -> None:
-        """Report that the host has removed the entries below ``start_index``, which must not exceed applied + 1."""
+        """Report that the caller has deleted the log entries below ``start_index``, which must not exceed the applied
+        index + 1.
+        """
         assert start_index <= self._core.applied_index + 1, "entries that are not applied are still needed"
         self._core.log.compact(start_index)
 
@@ -460,7 +462,9 @@ class RaftNode(ForcedReconfiguration):
         return leader.replication.sent_to_all(order, entries, size)
 
     def deadline(self) -> Tick | None:
-        """Return the next tick at which ``tick`` must be called, or None if only an input can change anything."""
+        """Return the time at which the next timer expires and ``tick`` must be called, or None if no timer is
+        running.
+        """
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
@@ -539,8 +543,9 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def led_until(self) -> Tick:
-        """The latest local time at which the previous leader is known to have still been leading. A new leader uses it
-        to work out how much time has passed since the last log entry, so that timers keep their progress.
+        """The latest local time at which the previous leader is known to have still been the leader. A new leader uses
+        it to work out how much time has passed since the last log entry, so that timers such as message leases do not
+        restart after a failover.
         """
         return self._core.led_until
 

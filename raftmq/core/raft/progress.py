@@ -256,7 +256,7 @@ class Progress:
         return True
 
     def reported(self, suspect: bool) -> None:
-        """Record whether the member reports that it is suspect, which means that it may have lost log entries.
+        """Record whether the member reports that it may have lost log entries (`suspect`).
 
         Once cleared, it stays so in this term despite late replies.
         """

@@ -221,7 +221,7 @@ class Core:
         return True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Return whether the snapshot would advance this replica.
+        """Return whether the snapshot is needed: it is ahead of the commit index, and the log lacks its last entry.
 
         If the log has the snapshot's last entry, it is enough to advance the commit index.
         """
@@ -249,8 +249,8 @@ class Core:
 
     @property
     def election_timeout(self) -> int:
-        """The election timeout in effect, in ticks. It is the configured timeout, or the longer adaptive timeout that
-        the caller derives from the measured delays of the leader or of a majority of the voters.
+        """The election timeout in effect. It is the configured timeout, or the longer adaptive timeout that the caller
+        derives from the measured delays of the leader or of a majority of the voters.
 
         See ``RaftConfig``.
         """
@@ -286,7 +286,7 @@ class Core:
 
     @property
     def election_deadline(self) -> Tick:
-        """The tick at which the election timer fires. It moves if the adaptive election timeout changes while the timer
+        """The time at which the election timer fires. It moves if the adaptive election timeout changes while the timer
         runs.
         """
         return Tick(self._timer_start + self.stretched(self._timer_length))
@@ -342,7 +342,9 @@ class Core:
             self.led_until = at
 
     def campaign_allowed(self) -> bool:
-        """Return whether the host process that runs this replica allows it to start an election now."""
+        """Return whether the caller allows this replica to start an election now. A node may postpone one while its
+        other Raft groups hold theirs.
+        """
         return self._campaign_allowed is None or self._campaign_allowed()
 
     def host_contact(self, member: ReplicaId) -> Tick:

@@ -149,7 +149,7 @@ class PeerStatus:
 
 @frozen
 class RaftStatus:
-    """A consistent snapshot of one replica's Raft status, which is cheap to create and safe to keep."""
+    """A consistent copy of one replica's Raft status, which is cheap to create and safe to keep."""
 
     role: Role
     term: Term

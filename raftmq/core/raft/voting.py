@@ -66,7 +66,9 @@ def _must_yield_to(rival: RequestVote, core: Core) -> bool:
 
 
 def knows_live_leader(core: Core) -> bool:
-    """Whether a leader was heard within the minimum election timeout, by this replica or by its host."""
+    """Whether a leader was heard from within the minimum election timeout, by a Raft message or a heartbeat between
+    nodes.
+    """
     if core.role.role is Role.LEADER:
         return True
     return core.now - core.merge_leader_contact() < core.election_timeout

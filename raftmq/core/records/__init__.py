@@ -1,1 +1,1 @@
-"""The data format: log entries, record batches and hash slots. This package does no I/O."""
+"""The data format: log entries, record batches and the hashing of keys to partitions. This package does no I/O."""

@@ -277,7 +277,8 @@ def check_batch(
 
 
 def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> CheckedBatch:
-    """Return `batch`, which the broker built from plain records, marked as a part of `transaction`.
+    """Return a copy of `batch` that is marked as a part of `transaction`. The broker must have built the batch itself,
+    without producer sequence numbers.
 
     Its message id applies only within this transaction, so a message from an aborted one is new in the next.
     """
@@ -562,7 +563,7 @@ HASH_SLOTS = 16_384
 
 
 def slot_of(key: bytes) -> int:
-    """Return the hash slot of `key`, from 0 to 16,383."""
+    """Return the hash slot of `key`, from 0 to 16,383, which determines its partition."""
     return binascii.crc_hqx(key, 0) % HASH_SLOTS
 
 

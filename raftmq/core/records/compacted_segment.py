@@ -46,7 +46,7 @@ _SINGLE_FORMAT, _WHOLE_FORMAT = 1, 2
 
 
 class CorruptSegment(ValueError):
-    """The rows of a compacted segment are damaged. The message says how."""
+    """The stored contents of a compacted segment are damaged. The message says how."""
 
 
 @frozen
@@ -115,7 +115,7 @@ def deletion_key(offset: int) -> bytes:
 
 
 def key_offset(key: bytes) -> Offset:
-    """Return the offset in the key of a record or tombstone row. Raises CorruptSegment."""
+    """Return the offset in the storage key of a record or tombstone. Raises CorruptSegment."""
     if len(key) != 1 + _OFFSET.size:
         raise CorruptSegment(f"the storage key {key.hex()} in a compacted segment does not contain a valid offset")
     return Offset(_OFFSET.unpack_from(key, 1)[0])
@@ -165,7 +165,7 @@ def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[
 
 
 def encode_whole(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
-    """Encode an unparsable batch for a compacted segment, which keeps the batch unchanged."""
+    """Encode a batch whose records cannot be parsed, so that log compaction keeps it whole in the compacted segment."""
     body = _HEAD.pack(_WHOLE_FORMAT, wall_ms) + _WHOLE.pack(count, len(header)) + header + payload
     return body + _CRC.pack(crc32c(body))
 

@@ -1,4 +1,5 @@
-"""Seals: HMACs that prove that a broker node wrote the headers naming a record's sender or a dead letter's origin.
+"""HMAC signatures, called seals, that prove that a broker node wrote the headers naming a record's sender or a dead
+letter's origin.
 
 The broker stores batches without opening them, so any producer can write any header. A node that vouches for a header
 therefore adds a seal: an HMAC of the record's key, value and headers under the cluster's secret. A node that reads the
@@ -30,7 +31,9 @@ _DIGITS = 32
 
 @frozen
 class Seals:
-    """Creates and verifies the HMAC seals on record headers for one cluster. The defaults suit an unsecured cluster."""
+    """Creates and verifies the HMAC signatures (seals) on record headers for one cluster. The defaults suit an
+    unsecured cluster.
+    """
 
     secret: bytes = field(default=b"", repr=False)
     """The cluster secret. Nothing is sealed while it is empty."""
@@ -38,12 +41,12 @@ class Seals:
     """Records that were appended from this time on need a seal. If it is 0, none do."""
 
     def add(self, name: str, record: types_pb2.Record) -> None:
-        """Add the HMAC seal header `name` to a record, which must otherwise be complete."""
+        """Sign a record by adding the HMAC signature header `name`. The record must otherwise be complete."""
         if self.secret:
             record.headers.add(name=name, value=self._seal(name, record))
 
     def vouch_for(self, name: str, record: types_pb2.Record, append_time_ms: int) -> bool:
-        """Return whether the record headers that the HMAC seal `name` protects can be trusted."""
+        """Return whether the record headers that the HMAC signature header `name` protects can be trusted."""
         if not self.required_since_ms or append_time_ms < self.required_since_ms:
             return True
         found = [header.value for header in record.headers if header.name == name]

@@ -148,8 +148,8 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """Return whether the running checksum of the log in `entry` follows from `previous_chain`, that of the entry
-    before.
+    """Verify the log's hash chain: return whether the chained checksum in `entry` follows from `previous_chain`, which
+    is that of the previous entry.
     """
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 

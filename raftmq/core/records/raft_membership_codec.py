@@ -22,7 +22,7 @@ _STORE_ID_MAX = 2**63 - 1
 
 
 def membership_to_proto(membership: Membership) -> peer_pb2.Membership:
-    """Convert `membership` to the protobuf message that snapshots and rows embed."""
+    """Convert `membership` to the protobuf message that snapshots and persisted Raft state embed."""
     return peer_pb2.Membership(
         voters=_members_to_proto(membership.voters),
         outgoing=_members_to_proto(membership.outgoing),

@@ -1,4 +1,6 @@
-"""What all state machines share: their base class, the kinds of stored rows, strict parsing and PoisonEntry."""
+"""What all state machines share: their base class, the types of persisted state, strict protobuf parsing, and the error
+for a committed entry that cannot be applied (PoisonEntry).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from raftmq.core.records.log_entry import LogEntry
 
 
 class StateKind(IntEnum):
-    """The type tag in the storage key of a state machine's row, which says what the row holds, such as a producer.
+    """The type tag in each storage key of a state machine's persisted state. It says what the value holds, such as a
+    producer's state.
 
     The numbers are on disk: never change or reuse one.
     """
@@ -114,7 +117,8 @@ class StateMachine:
         return self.log_start_offset
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        """Restore the state from stored rows, as of their applied index. No rows mean an empty log.
+        """Restore the state from its persisted key-value pairs, as of their applied index. If there are none, the log
+        is empty.
 
         Raises CorruptState if no state machine could have written them.
         """
@@ -129,7 +133,7 @@ class StateMachine:
 
 
 class CorruptState(ValueError):
-    """The stored rows of derived state are damaged. The message says how."""
+    """The persisted state of a state machine is damaged. The message says how."""
 
 
 def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:

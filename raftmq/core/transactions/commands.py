@@ -63,7 +63,9 @@ class Abort:
 
 @frozen
 class Finish:
-    """Records that a transaction is complete: all its partitions and groups have applied the commit or abort."""
+    """Records that a transaction is complete: all its partitions and consumer groups have applied the commit
+    or abort.
+    """
 
     producer_id: int
     producer_epoch: int
@@ -72,9 +74,7 @@ class Finish:
 
 @frozen
 class Forget:
-    """Expires a transactional id, unless it has an unfinished transaction or was used after the log time
-    `unused_since`.
-    """
+    """Expires a transactional id, unless it has an unfinished transaction or was used after the time `unused_since`."""
 
     unused_since: int
 
@@ -84,7 +84,9 @@ Change = TakeOver | Enlist | End | Abort | Finish | Forget
 
 @frozen
 class Trim:
-    """Allows the Raft log to be truncated before `raft_start`, since the stored state covers those entries."""
+    """Allows the Raft log entries before the index `raft_start` to be deleted, since the persisted state
+    covers them.
+    """
 
     raft_start: LogIndex
 

@@ -58,7 +58,9 @@ class TransactionsMachine(StateMachine):
         self._dirty.clear()
 
     def take_rows(self) -> list[StateRow]:
-        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
+        """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
+        must be written to disk atomically.
+        """
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -70,7 +72,9 @@ class TransactionsMachine(StateMachine):
         return taken
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
+        """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
+        this state from them.
+        """
         rows = sorted((name.encode(), known) for name, known in self.transactions.items())
         return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(known)) for key, known in rows)]
 
@@ -83,7 +87,9 @@ class TransactionsMachine(StateMachine):
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
-        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
+        """Apply a committed entry and return the result of each transaction change in it. If it raises PoisonEntry,
+        nothing changed.
+        """
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(entry, "has a timestamp earlier than that of the previous entry")
@@ -145,7 +151,7 @@ class TransactionsMachine(StateMachine):
                 return transaction.finish(known, last, now) if last is not None and is_last else known
 
     def _change(self, name: str, change: Change, now: Moment) -> Result:
-        """Apply one change. A rejected change leaves the state as it was."""
+        """Apply one change to a transactional id. A rejected change leaves the state as it was."""
         try:
             after = self.decide(name, change, now)
         except RaftmqError as error:
@@ -185,7 +191,7 @@ def _encode(known: Transaction) -> bytes:
 
 
 def _decode(value: bytes) -> Transaction:
-    """Decode a transaction row. Raises ValueError if it is invalid."""
+    """Decode the persisted state of a transactional id. Raises ValueError if it is invalid."""
     row = parse_strictly(transactions_pb2.TransactionRow, value)
     ended = None
     if row.HasField("ended"):

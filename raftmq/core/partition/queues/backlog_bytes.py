@@ -26,7 +26,9 @@ class SizeTotals:
         """The members of each page at the last call, and the totals of its parts."""
 
     def total(self, pages: Iterable[tuple[int, int]]) -> int:
-        """Return the total size of a set of unfinished records, given as (page number, bitmap of offsets) pairs."""
+        """Return the total size of a set of unfinished records. `pages` gives their offsets as a chunked bitmap, in
+        (chunk number, bits) pairs.
+        """
         self._pages = {page: (bits, self._parts(page, bits)) for page, bits in pages if bits}
         return sum(sum(parts) for _, parts in self._pages.values())
 

@@ -1,4 +1,6 @@
-"""The encoding of queue ops in the log. The format of each command version must never change."""
+"""Encodes queue commands, such as lease and acknowledge, for the log. The format of each command version must never
+change.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +49,13 @@ def command_to_proto(command: QueueCommand) -> queues_pb2.QueueCommand:
 
 
 def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
-    """Decode a queue command. Raises ValueError for an op that no correct leader proposes."""
+    """Decode a queue command. Raises ValueError for an operation that no correct leader proposes."""
     return QueueCommand(tuple([_op_from_proto(op) for op in message.ops]))
 
 
 def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
-    """Return a serialised batch header with queue settlements, such as acks, appended to be applied atomically.
+    """Append queue acknowledgements or rejections (`settles`) to a serialised batch header, so that they are applied
+    atomically with the batch.
 
     They replace any settlements that the header had.
     """
@@ -61,7 +64,9 @@ def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
 
 
 def read_settles(stored: bytes) -> tuple[Settle, ...]:
-    """Decode the queue settlements that follow a batch header. Raises ValueError if they are invalid."""
+    """Decode the queue acknowledgements and rejections that follow a batch header. Raises ValueError if they are
+    invalid.
+    """
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:

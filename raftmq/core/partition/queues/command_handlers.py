@@ -158,7 +158,7 @@ def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
 
 
 def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
-    """Return the `offsets` that are still within the delivery limit, and park or drop the other records."""
+    """Return the `offsets` that are still within the delivery limit, and dead-letter or drop the other records."""
     allowed = array("Q")
     for offset in offsets:
         if group.is_exhausted(offset):
@@ -191,7 +191,7 @@ def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled
 
 
 def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
-    """Accept a late acknowledgement for a record whose lease has ended and that no other worker has leased.
+    """Accept a late acknowledgement for a record whose lease has ended and that no other consumer has leased.
 
     The secret of a lease is forgotten with the lease, so it cannot be compared. The leader has checked that the token
     belongs to this group (``replica.queues.lease_secrets``).
@@ -315,7 +315,7 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
 
 
 def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
-    """Handle a failed delivery: retry the record after a delay, or park or drop it."""
+    """Handle a failed delivery: retry the record after a delay, or dead-letter or drop it."""
     settings, records = group.settings, group.records
     failures = records.failures[offset] + 1
     records.set(records.failures, offset, failures)
@@ -445,7 +445,7 @@ def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
 
 
 def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
-    """Discard or dead-letter (park) the records that exceed the queue group's backlog limit.
+    """Discard or dead-letter the records that exceed the queue group's backlog limit.
 
     Only idle records that are not scheduled are affected.
     """
@@ -460,7 +460,9 @@ def swept_max(group: QueueGroup, cause: Cause) -> int:
 
 
 def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) -> commands.Swept:
-    """Remove records that are neither leased nor parked from the queue group, oldest first."""
+    """Remove expired, overflowing or purged records from the queue group, oldest first. Records that are in flight or
+    dead-lettered stay.
+    """
     how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
         idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
@@ -482,8 +484,8 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
 
 
 def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
-    """Return whether a bulk removal for this `cause` must stop at the records that the group has enqueued, instead of
-    also skipping the offsets that it has not read from the log yet.
+    """Return whether a bulk removal for this `cause` (expiry, overflow or purge) is limited to the records that the
+    queue group has already read from the log. Otherwise it also discards the unread offsets after them.
 
     An unseen offset cannot be parked, because it may hold no message, and it cannot expire, because it may be
     scheduled.
@@ -520,7 +522,7 @@ def skip(group: QueueGroup, below: int, now: Now) -> int:
 
 def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
     """Remove records from the queue group without delivering them, and return how many. These are the ascending offsets
-    in `idle`, and all offsets before `below` that the group has not enqueued yet.
+    in `idle`, and all offsets before `below` that the group has not read from the log yet.
     """
     unseen = max(0, below - group.frontier)
     group.frontier += unseen

@@ -1,4 +1,4 @@
-"""The operations (ops) on a partition's queue groups, and their results.
+"""The commands that change a partition's queue groups, such as enqueue, lease and acknowledge, and their results.
 
 A leader proposes any number of ops in one entry (``QueueCommand``). They are decided in order when the entry is
 applied, using the entry's own timestamps, so every replica computes the same result for each. A rejected op changes
@@ -25,7 +25,7 @@ PROCESSED_KEY_BYTES_MAX = 256
 
 
 class SettleKind(IntEnum):
-    """What a worker does with a delivered record: acknowledge, release, retry or dead-letter (park) it. The numbers are
+    """What a consumer does with a delivered record: acknowledge, release, retry or dead-letter it. The numbers are
     stored in the log.
     """
 
@@ -122,7 +122,9 @@ class Grant:
 
 @frozen
 class Settle:
-    """Acknowledge, release or otherwise settle records of one lease. The result is Settled, with a status for each."""
+    """A command that acknowledges, releases, retries or dead-letters records of one lease. The result is Settled, with
+    a status for each.
+    """
 
     group: QueueId
     lease: LeaseId
@@ -207,8 +209,8 @@ class Resume:
 
 @frozen
 class Redrive:
-    """A command that makes dead letters (parked records) deliverable again, and clears their failure counts and expiry
-    times. The result is Redriven.
+    """A command that makes dead letters deliverable again, and clears their failure counts and expiry times. The result
+    is Redriven.
     """
 
     group: QueueId
@@ -217,8 +219,8 @@ class Redrive:
 
 @frozen
 class Routed:
-    """A command that marks dead letters (parked records) as copied to the dead-letter topic. If `remove` is set, it
-    also removes them from the queue group.
+    """A command that marks dead letters as copied to the dead-letter topic. If `remove` is set, it also removes them
+    from the queue group.
 
     Records that are not parked are ignored. The result is Done.
     """
@@ -257,7 +259,9 @@ class Drop:
 
 
 class Cause(IntEnum):
-    """The reason why a Sweep removes records from a queue group. The numbers are stored in the log."""
+    """The reason why records are removed from a queue group in bulk: expiry, overflow or a purge. The numbers are
+    stored in the log.
+    """
 
     EXPIRED = 1
     """The records are older than the group allows. Leased ones expire when they return, and redriven ones never do."""
@@ -271,7 +275,7 @@ class Cause(IntEnum):
 @frozen
 class Sweep:
     """A command that removes a limited number of records before the offset `below` from a queue group, because of
-    expiry, overflow or a purge. Records that are in flight or dead-lettered (parked) stay.
+    expiry, overflow or a purge. Records that are in flight or dead-lettered stay.
 
     The affected records are parked instead of removed if the group's settings say so for this cause. Records that are
     not enqueued yet are taken too if they are purged or, before DUE_RULES, if they are expired and would not be parked.
@@ -400,7 +404,7 @@ class Granted:
 
 
 class Status(IntEnum):
-    """The outcome of settling one record."""
+    """The outcome of acknowledging, releasing, retrying or dead-lettering one record."""
 
     OK = 1
     DUPLICATE = 2

@@ -1,4 +1,5 @@
-"""The in-memory indexes of a queue group. They follow from its stored state and the time, and are rebuilt at start.
+"""The in-memory indexes of a queue group. They are derived from its persisted state and the current time, and are
+rebuilt at startup.
 
 Records are delivered by highest priority, then round-robin across lanes, then by lowest offset. Lanes are served in the
 order of their hashes, starting after the one served last and wrapping around. So the next record depends only on the
@@ -115,7 +116,7 @@ class OffsetsByHash:
         return line.lowest if isinstance(line, Line) else line
 
     def add(self, number: int, offset: int) -> None:
-        """Add `offset` to the group of the hash `number`, which must not contain it yet."""
+        """Add `offset` to the offsets with the hash `number`, which must not include it yet."""
         line = self._lines.get(number)
         if line is None:
             self._lines[number] = offset
@@ -125,7 +126,7 @@ class OffsetsByHash:
             self._lines[number] = Line(line, offset)
 
     def remove(self, number: int, offset: int) -> None:
-        """Remove `offset` from the group of the hash `number`, which must contain it."""
+        """Remove `offset` from the offsets with the hash `number`, which must include it."""
         line = self._lines[number]
         if isinstance(line, Line):
             if not line.remove(offset):
@@ -156,7 +157,9 @@ class KeyQueues(OffsetsByHash):
         self.leased[key] = self.leased.get(key, 0) + 1
 
     def give_back(self, key: int) -> None:
-        """Decrement the key's count of records in flight, after one was settled or its lease ended."""
+        """Decrement the key's count of records in flight, after one was acknowledged or rejected, or its
+        lease ended.
+        """
         left = self.leased[key] - 1
         if left:
             self.leased[key] = left
@@ -168,7 +171,9 @@ class KeyQueues(OffsetsByHash):
 
 
 class _Lanes(OffsetsByHash):
-    """The ready records of one priority, split into lanes by their fairness key and delivered round-robin by lane."""
+    """The ready records of one priority, for fair queuing. They are split into one lane per fairness key, such as a
+    tenant, and the lanes are served round-robin.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -188,8 +193,8 @@ class _Lanes(OffsetsByHash):
             self._order = [lane for lane in self._order if lane in self]
 
     def take(self, cursor: int) -> tuple[int, int]:
-        """Remove and return (lane, offset) of the next record in round-robin order over the fair-delivery lanes,
-        starting after the lane `cursor`. At least one record must be ready.
+        """Remove and return (lane, offset) of the next record in round-robin order over the fair-queuing lanes (one per
+        tenant), starting after the lane `cursor`. At least one record must be ready.
         """
         at = bisect_right(self._order, cursor)
         while True:
@@ -214,8 +219,8 @@ class Dispatch:
 
     @property
     def has_lanes(self) -> bool:
-        """Whether some ready records may also be indexed by priority or by fair-delivery lane, and not only in
-        ``ready``.
+        """Whether the ready records have an index by priority or by fair-queuing lane (tenant), in addition to the
+        plain set ``ready``.
         """
         return bool(self._lanes)
 
@@ -240,8 +245,8 @@ class Dispatch:
             self.ready.discard_sorted(offsets)
 
     def add_range(self, first: int, after: int) -> None:
-        """Mark the offsets in [first, after) as ready. The records must have no priority, and fair delivery must be
-        off.
+        """Mark the offsets in [first, after) as ready. The records must have no priority, and fair queuing
+        must be off.
         """
         assert not self.is_fair
         self.ready.add_range(first, after)
@@ -294,7 +299,7 @@ class Schedule:
             self._note_first(offset >> SHIFT)
 
     def forget(self, page: int) -> None:
-        """Cancel the timers of all records in one page, which is a fixed-size range of offsets."""
+        """Cancel the timers of all records in the fixed-size range of offsets with the number `page`."""
         self._pages.pop(page, None)
 
     def next(self) -> Moment | None:
@@ -342,7 +347,9 @@ class Schedule:
             del self._pages[number]
 
     def _note_first(self, number: int) -> None:
-        """Record that the earliest timer in a page of offsets has changed."""
+        """Update the timer heap after the earliest timer changed in the fixed-size range of offsets with this
+        `number`.
+        """
         heappush(self._first, _unpacked(number, self._pages[number][0]))
         if len(self._first) > 2 * len(self._pages) + WIDTH:
             self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())

@@ -1,4 +1,4 @@
-"""One queue group in one partition: the state of each of its records, and the moves from one state to the next.
+"""One queue group in one partition: the state of each of its records, and the transitions between those states.
 
     enqueued ────> ready ──grant──> leased ──ack──> closed
                    ^   ^              |  |
@@ -39,7 +39,9 @@ from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSett
 
 
 class QueueCounter(IntEnum):
-    """The counters of a group. The values are positions in ``QueueGroupRow.counters``: never change or reuse one."""
+    """The statistics counters of a queue group, such as deliveries and acknowledgements. The values are positions in
+    ``QueueGroupRow.counters``: never change or reuse one.
+    """
 
     DELIVERED = 0
     ACKED = 1
@@ -97,8 +99,8 @@ earlier one of its key is redriven. A seek discards all states and restarts the 
 
 
 class Now(NamedTuple):
-    """The timestamps of the log entry that is being applied, in milliseconds: the log's own elapsed time (`log_tick`)
-    and the Unix time (`wall_ms`).
+    """The timestamps of the log entry that is being applied, in milliseconds: a monotonic clock that all replicas share
+    (`log_tick`) and the Unix time (`wall_ms`).
     """
 
     log_tick: int
@@ -154,14 +156,14 @@ class QueueGroup:
 
     @property
     def floor(self) -> int:
-        """The offset below which every record is closed, which means acknowledged or otherwise finished."""
+        """The offset below which every record is acknowledged or otherwise finished (the ack floor)."""
         lowest = self.open.lowest()
         return self.frontier if lowest is None else lowest
 
     @property
     def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
-        """The three timer queues: delayed deliveries by log time, delayed deliveries by wall-clock time, and message
-        expiry. Lease deadlines are tracked separately.
+        """The three timer queues: delayed deliveries by the log's monotonic clock, delayed deliveries by wall-clock
+        time, and message expiry. Lease deadlines are tracked separately.
         """
         return self.due_ticks, self.due_walls, self.expiries
 
@@ -178,12 +180,13 @@ class QueueGroup:
 
     @property
     def rate(self) -> Rate:
-        """The group's delivery rate limit (drain rate). It is meaningful only if one is configured."""
+        """The queue group's delivery rate limit. It is meaningful only if one is configured."""
         return Rate(self.settings.drain_per_s, self.settings.drain_parts)
 
     @property
     def breaker_until(self) -> int:
-        """The log time at which the circuit breaker's pause of deliveries ends or ended, or 0 if the breaker is closed.
+        """The time, on the log's monotonic clock, at which the circuit breaker's pause of deliveries ends or ended, or
+        0 if the breaker is closed.
 
         Only a success closes it.
         """
@@ -248,8 +251,8 @@ class QueueGroup:
         return self._totals.total((page, backlog(page)) for page in self.open.pages())
 
     def parks(self, how: QueueCounter) -> bool:
-        """Return whether the group dead-letters records instead of discarding them when they expire or overflow. `how`
-        says which of the two happened.
+        """Return whether the queue group dead-letters records instead of discarding them when they expire or overflow.
+        `how` says which of the two happened.
         """
         if how is QueueCounter.EXPIRED:
             return self.settings.parks_expired
@@ -306,7 +309,8 @@ class QueueGroup:
         return count
 
     def grantable_from(self, log_tick: int) -> int | None:
-        """Return the earliest log tick, from `log_tick` on, at which a record that is ready now can be leased.
+        """Return the earliest time, from the time `log_tick` on, at which the delivery rate limit and the circuit
+        breaker allow a ready record to be leased.
 
         Returns None if waiting alone is not enough.
         """
@@ -323,7 +327,9 @@ class QueueGroup:
         return at
 
     def next_tick(self) -> int | None:
-        """Return when the next lease expires or delayed record becomes due on the log's clock, or None if none does."""
+        """Return when the next lease expires or delayed record becomes due on the log's monotonic clock, or None if
+        none does.
+        """
         return _first(self.leases.next_deadline(), self.due_ticks.next_time())
 
     def next_wall(self) -> int | None:
@@ -350,7 +356,8 @@ class QueueGroup:
 
     def defer_expiry(self, offset: int) -> bool:
         """Start a scheduled record's time to live at its delivery time instead of its append time. Return False, and do
-        nothing, if the record has no scheduled delivery time. Call this for offsets before `expired_below`.
+        nothing, if the record has no scheduled delivery time. Call this for records whose time to live, counted from
+        the append, has run out (offsets before `expired_below`).
         """
         if due_ms := self.scheduled_ms(offset):
             self.aging.add(due_ms, offset)
@@ -400,8 +407,8 @@ class QueueGroup:
         return True
 
     def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
-        """Discard a record without delivering it, or dead-letter (park) it if the group's settings say so for the
-        reason `how`. The caller must have removed the record from its previous state.
+        """Discard a record without delivering it, or dead-letter it if the queue group's settings say so for the reason
+        `how`. The caller must have removed the record from its previous state.
         """
         if self.parks(how):
             self.counters[how] += 1
@@ -410,8 +417,8 @@ class QueueGroup:
             self.close(offset, how, now)
 
     def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
-        """Discard many records that await delivery, or dead-letter them if the group's settings say so for the reason
-        `how`. `offsets` must be ascending.
+        """Discard many records that await delivery, or dead-letter them if the queue group's settings say so for the
+        reason `how`. `offsets` must be ascending.
         """
         self.dispatch.discard_sorted(offsets, self.records)
         for place in (self.waiting, self.delayed):
@@ -450,7 +457,9 @@ class QueueGroup:
         return closed
 
     def close_parked(self, offset: int, how: QueueCounter) -> None:
-        """Remove a dead letter from the group permanently. It has already left the per-key ordering queue."""
+        """Permanently remove a dead letter from the queue group. It no longer blocks later records of its key, so key
+        ordering needs no update.
+        """
         self.parked.remove(offset)
         self._close(offset, how, 0)
 
@@ -623,7 +632,9 @@ class GroupCounts:
 
     @property
     def done(self) -> int:
-        """The number of messages that the group has finished with, for example by acknowledging or dropping them."""
+        """The number of messages that the queue group has finished with, for example by acknowledging or
+        dropping them.
+        """
         return self.closed - self.counters[QueueCounter.HIDDEN]
 
     @classmethod

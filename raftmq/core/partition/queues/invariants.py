@@ -7,9 +7,9 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 
 
 def check_group(group: QueueGroup, now: Now) -> None:
-    """Check that every record is in exactly one state, all numbers add up, and the index is what follows from the
-    stored state. Raises AssertionError otherwise. This visits every open record, so it is meant for tests and
-    simulation.
+    """Check a queue group's invariants: every record is in exactly one state, the counts add up, and the in-memory
+    indexes match the persisted state. Raises AssertionError otherwise. This visits every unfinished record, so it is
+    meant for tests and simulation.
     """
     _check_states(group)
     check_numbers(group)
@@ -41,7 +41,7 @@ def _check_states(group: QueueGroup) -> None:
 
 
 def _check_index(group: QueueGroup, now: Now) -> None:
-    """Check that the group's in-memory indexes match those that ``reindex`` rebuilds from its stored state."""
+    """Check that the queue group's in-memory indexes match those that ``reindex`` rebuilds from its stored state."""
     before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
     kept = vars(group).copy()
     times = (group.next_tick(), group.next_wall(), group.aging.next())

@@ -1,4 +1,4 @@
-"""Leases, which track the records that each worker has in flight, and the rate limiter and circuit breaker.
+"""Leases, which track the records that each consumer has in flight, and the rate limiter and circuit breaker.
 
 Each grant creates one lease. Its state is a few bitmasks with one bit per record, so settling a hundred records takes
 only a few operations.
@@ -34,8 +34,8 @@ SETTLED_MAX = 4096
 
 
 class Lease:
-    """The records that one worker received together: their shared deadline, and which of them are acknowledged,
-    otherwise settled or still in flight.
+    """The records that one consumer received together: their shared deadline (visibility timeout), and which of them
+    are acknowledged, rejected or still in flight.
 
     Invariant: `outstanding` and the masks in `settled` are disjoint.
     """
@@ -75,7 +75,7 @@ class Lease:
         """Masks of positions by ``SettleKind`` or RESERVED. It is None until something is settled, to save memory."""
 
     def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
-        """Return a new lease of the same worker for records that are split off from this one."""
+        """Return a new lease of the same consumer for records that are split off from this one."""
         part = Lease(self.worker, self.secret, deadline, offsets, producer_id)
         part.granted_ms = self.granted_ms
         return part
@@ -97,8 +97,8 @@ class Lease:
         return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
 
     def settle(self, mask: int, kind: int | None) -> None:
-        """Mark the in-flight records that the bitmask `mask` selects as settled with the outcome `kind`, such as an
-        acknowledgement. If `kind` is None, they moved to another lease and no outcome is recorded.
+        """Record the outcome `kind`, such as acknowledged or released, for the in-flight records that the bitmask
+        `mask` selects. If `kind` is None, they moved to another lease and no outcome is recorded.
         """
         self.outstanding &= ~mask
         if kind is None:
@@ -111,14 +111,16 @@ class Lease:
         return bool((self.settled or {}).get(kind, 0) >> position & 1)
 
     def open_offsets(self) -> list[int]:
-        """Return the offsets that are not settled, in ascending order."""
+        """Return the offsets that are still in flight, in ascending order."""
         mask = self.outstanding
         if mask == (1 << len(self.offsets)) - 1:
             return self.offsets.tolist()
         return [offset for position, offset in enumerate(self.offsets) if mask >> position & 1]
 
     def encode(self) -> bytes:
-        """Serialise the lease as a QueueLeaseRow, whose key is the lease id."""
+        """Serialise the lease for storage as the protobuf message ``QueueLeaseRow``. Its storage key is the
+        lease id.
+        """
         settled = (self.settled or {}).get
         return queues_pb2.QueueLeaseRow(
             worker=self.worker,
@@ -138,7 +140,7 @@ class Lease:
 
     @classmethod
     def decode(cls, value: bytes) -> Lease:
-        """Decode a stored lease. Raises ValueError or DecodeError if the row is invalid."""
+        """Decode a stored lease. Raises ValueError or DecodeError if it is invalid."""
         row = queues_pb2.QueueLeaseRow.FromString(value)
         lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
         lease.origin, lease.granted_ms = LeaseId(row.origin), row.granted_ms
@@ -235,8 +237,9 @@ class Leases:
         self.changed.add(lease_id)
 
     def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int | None) -> None:
-        """Mark the in-flight records of a lease that the bitmask `mask` selects as settled with the outcome `kind`. A
-        limited number of fully settled leases is remembered, and the oldest is dropped beyond that.
+        """Record the outcome `kind`, such as acknowledged or released, for the in-flight records of a lease that the
+        bitmask `mask` selects. A limited number of leases with nothing left in flight is remembered, and the oldest is
+        dropped beyond that.
         """
         lease.settle(mask, kind)
         self.outstanding -= mask.bit_count()
@@ -251,7 +254,7 @@ class Leases:
         self.changed.add(lease_id)
 
     def next_deadline(self) -> int | None:
-        """Return the earliest deadline, in log ticks, of a lease with outstanding records."""
+        """Return the earliest deadline of a lease with records in flight, on the log's monotonic clock."""
         while self._due:
             deadline, lease_id = self._due[0]
             lease = self._leases.get(lease_id)
@@ -261,7 +264,7 @@ class Leases:
         return None
 
     def expire(self, log_tick: int, most: int) -> list[Lease]:
-        """Remove and return the leases that have expired at `log_tick`, ordered by deadline and id.
+        """Remove and return the leases that have expired by the time `log_tick`, ordered by deadline and id.
 
         It stops once the removed leases have `most` unsettled records in total.
         """
@@ -281,7 +284,7 @@ class Leases:
         return self._reserved.get(producer_id, {}).values()
 
     def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
-        """Remove the leases of this producer's transaction, and return them in order of number."""
+        """Remove the leases of this producer's transaction, and return them in order of lease id."""
         over = sorted(self._reserved.pop(producer_id, {}).items(), key=lambda item: item[0])
         del self.reserved_records[producer_id]
         for lease_id, lease in over:
@@ -373,7 +376,7 @@ class TokenBucket:
         """The log tick at which the tokens were counted."""
 
     def allowed(self, rate: Rate, log_tick: int) -> int:
-        """Return how many records may be leased at `log_tick`."""
+        """Return how many records may be leased at the time `log_tick`."""
         return self._at(rate, log_tick) // rate.record
 
     def take(self, rate: Rate, log_tick: int, count: int) -> None:
@@ -382,7 +385,9 @@ class TokenBucket:
         self.tick = log_tick
 
     def next_tick(self, rate: Rate) -> int:
-        """Return the first log tick at which a record may be leased."""
+        """Return the earliest time, on the log's monotonic clock, at which the bucket has enough tokens to deliver a
+        record.
+        """
         return self.tick + max(0, -(-(rate.record - self.tokens) // rate.per_s))
 
     def _at(self, rate: Rate, log_tick: int) -> int:
@@ -390,8 +395,9 @@ class TokenBucket:
 
 
 class Breaker:
-    """The circuit breaker of a group: it opens after a number of failures in a row. After its pause one record at a
-    time is leased, until one is acknowledged."""
+    """The circuit breaker of a queue group: it opens after a number of failures in a row. After its pause one record at
+    a time is leased, until one is acknowledged.
+    """
 
     __slots__ = ("failures", "until")
 

@@ -1,4 +1,4 @@
-"""Sets of offsets, stored as paged bitmaps.
+"""Sets of offsets, stored as sparse bitmaps that are split into fixed-size chunks (pages).
 
 A page is one integer of 4,096 bits, so a run of consecutive offsets is set, cleared or found with one operation, and a
 million offsets take 125 KB however they are distributed::
@@ -46,7 +46,7 @@ class OffsetSet:
     __hash__ = None  # type: ignore[assignment]
 
     def runs(self, first: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield the set as half-open ranges of consecutive offsets, starting with the bitmap page that contains
+        """Yield the set as half-open ranges of consecutive offsets, starting with the bitmap chunk (page) that contains
         `first`.
 
         Runs end at page bounds.
@@ -116,7 +116,9 @@ class OffsetSet:
         return taken
 
     def part(self, first: int, width: int) -> int:
-        """Return a bitmap of which offsets in [first, first + width) are in the set. The range must not span pages."""
+        """Return a bitmap of which offsets in [first, first + width) are in the set. The range must not cross a
+        boundary between the 4,096-offset chunks of the set.
+        """
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
 
     def page(self, number: int) -> int:
@@ -129,11 +131,13 @@ class OffsetSet:
             self._put(number, bits)
 
     def discard_page(self, number: int, bits: int) -> int:
-        """Remove the offsets that `bits` selects in a page, and return how many were present."""
+        """Remove the offsets that `bits` selects in the bitmap chunk (page) with this `number`, and return how many
+        were present.
+        """
         return self._take(number, bits)
 
     def pages(self) -> list[int]:
-        """Return the numbers of the non-empty pages, in ascending order."""
+        """Return the numbers of the non-empty bitmap chunks (pages), in ascending order."""
         return list(self._order)
 
     def _put(self, number: int, mask: int) -> None:
@@ -160,7 +164,7 @@ class OffsetSet:
 
 
 class StoredOffsetSet(OffsetSet):
-    """An offset set whose pages are stored as rows. It tracks which pages have changed."""
+    """An offset set that is persisted one bitmap chunk (page) at a time. It tracks which chunks have changed."""
 
     __slots__ = ("changed",)
 
@@ -178,7 +182,7 @@ class StoredOffsetSet(OffsetSet):
 
 
 def members(number: int, bits: int) -> Iterator[int]:
-    """Yield the offsets that the `bits` of page `number` represent, in ascending order."""
+    """Yield the offsets that the `bits` of the bitmap chunk (page) with this `number` represent, in ascending order."""
     for first, after in _runs(number, bits):
         yield from range(first, after)
 
@@ -195,8 +199,8 @@ def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
-    """Split the offset range [first, after) into one (page number, bitmask) pair for each bitmap page that it
-    covers.
+    """Split the offset range [first, after) into one (chunk number, bitmask) pair for each bitmap chunk that
+    it covers.
     """
     while first < after:
         number = first >> SHIFT
@@ -206,7 +210,7 @@ def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
 
 
 def _gathered(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Group the ascending `offsets` into (page, bits) pairs."""
+    """Convert the ascending `offsets` to a chunked bitmap, as (chunk number, bits) pairs."""
     number, mask = offsets[0] >> SHIFT, 0
     for offset in offsets:
         if offset >> SHIFT != number:

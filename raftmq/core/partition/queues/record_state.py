@@ -1,5 +1,5 @@
-"""Per-record state of queue groups: attributes, dead letters (parked records), the idempotency keys of processed
-messages, and copies of records that are kept outside the log.
+"""Per-record state of queue groups: attributes, dead letters, the idempotency keys of processed messages, and copies of
+records that are kept outside the log.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ class Column:
         page[offset & _LAST] = min(value, self._limit)
 
     def set_page(self, number: int, values: object) -> None:
-        """Restore a stored page, which is empty or has one number per record. Raises ValueError otherwise."""
+        """Restore one fixed-size chunk (page) of the array from storage. Raises ValueError unless it is empty or has
+        one number per offset.
+        """
         page = array(self._code, values)  # type: ignore[call-overload]
         if len(page) not in (0, WIDTH):
             raise ValueError(f"a stored page of record attributes has an invalid length of {len(page)} records")
@@ -59,14 +61,16 @@ class Column:
             self.pages[number] = page
 
     def stored(self, number: int) -> array[int] | tuple[()]:
-        """Return a page in its stored form, which is empty if all of its values are 0."""
+        """Return one fixed-size chunk (page) of the array in its stored form, which is empty if all of its values are
+        0.
+        """
         page = self.pages.get(number)
         return page if page is not None and any(page) else ()
 
 
 class Records:
     """The per-record attributes of a queue group, such as key hash, delivery time and expiry time, with one sparse
-    array per attribute. Each row on disk holds all attributes for one range of offsets (a page).
+    array per attribute. Each value on disk holds all attributes for one fixed-size range of offsets (a page).
     """
 
     def __init__(self) -> None:
@@ -119,18 +123,24 @@ class Records:
                 self.changed.add(number)
 
     def pages(self) -> Iterator[int]:
-        """Iterate over the numbers of the pages of record attributes that need to be stored, in ascending order."""
+        """Iterate, in ascending order, over the numbers of the fixed-size offset ranges (pages) that have attributes to
+        persist.
+        """
         columns = self._columns.values()
         numbers = {number for column in columns for number in column.pages}
         return (number for number in sorted(numbers) if any(column.stored(number) for column in columns))
 
     def encode(self, number: int) -> bytes | None:
-        """Encode the row of a page, or return None if there is nothing to store."""
+        """Encode the record attributes of one fixed-size offset range (page) for storage, or return None if there are
+        none.
+        """
         stored: dict[str, Any] = {name: column.stored(number) for name, column in self._columns.items()}
         return queues_pb2.QueueRecordsRow(**stored).SerializeToString() or None
 
     def decode(self, number: int, value: bytes) -> None:
-        """Restore a page from its row. Raises ValueError, DecodeError or OverflowError."""
+        """Restore the record attributes of one fixed-size offset range (page) from storage. Raises ValueError,
+        DecodeError or OverflowError.
+        """
         row = queues_pb2.QueueRecordsRow.FromString(value)
         for name, column in self._columns.items():
             column.set_page(number, getattr(row, name))
@@ -151,16 +161,16 @@ class ParkedRecord:
 
 @lru_cache(16)
 def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
-    """Encode the storage row of a dead letter. The result is cached, because thousands of records that are
-    dead-lettered together have identical rows.
+    """Encode a dead letter's state for storage. The result is cached, because thousands of records that are
+    dead-lettered together have the same encoding.
     """
     row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
     return row.SerializeToString()
 
 
 class Parked:
-    """The dead letters (parked records) of a queue group. Many share a failure reason, so each reason's text is stored
-    once, with a reference count.
+    """The dead letters of a queue group. Many share a failure reason, so each reason's text is stored once, with a
+    reference count.
     """
 
     def __init__(self) -> None:
@@ -183,7 +193,9 @@ class Parked:
         return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
 
     def tick(self, offset: int) -> int | None:
-        """Return the log tick at which the record was parked, or None if it is not parked."""
+        """Return when the record was dead-lettered, on the log's monotonic clock, or None if it is not a dead
+        letter.
+        """
         return self._log_tick[offset] if offset in self.offsets else None
 
     def add(self, offset: int, record: ParkedRecord) -> None:
@@ -201,7 +213,7 @@ class Parked:
         self.changed.add(offset)
 
     def mark_routed(self, offset: int) -> bool:
-        """Mark a parked record as copied to the dead-letter topic, and return whether it was unmarked before."""
+        """Mark a dead letter as copied to the dead-letter topic, and return whether it was unmarked before."""
         if offset in self.routed:
             return False
         self.routed.add(offset)
@@ -209,8 +221,7 @@ class Parked:
         return True
 
     def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
-        """Return up to `most` parked records that are not copied to the dead-letter topic yet, ascending from an
-        offset.
+        """Return up to `most` dead letters that are not copied to the dead-letter topic yet, ascending from an offset.
 
         Offsets in `without` are skipped.
         """
@@ -237,7 +248,7 @@ class Parked:
                 column.pages.pop(page, None)
 
     def encode(self, offset: int) -> bytes | None:
-        """Encode a record's row, or return None if the record is not parked."""
+        """Encode a dead letter's state for storage, or return None if the record is not a dead letter."""
         if offset not in self.offsets:
             return None
         texts = self._texts[self._cause[offset]]
@@ -245,7 +256,7 @@ class Parked:
 
     @staticmethod
     def decode(value: bytes) -> ParkedRecord:
-        """Decode a parked row. Raises DecodeError if it is invalid."""
+        """Decode the persisted state of a dead letter. Raises DecodeError if it is invalid."""
         return from_message(ParkedRecord, queues_pb2.QueueParkedRow.FromString(value))
 
 
@@ -262,7 +273,7 @@ class Processed(NamedTuple):
 
 
 class ProcessedKeys:
-    """The idempotency keys of messages that workers have processed, as a bounded first-in-first-out set."""
+    """The idempotency keys of messages that consumers have processed, as a bounded first-in-first-out set."""
 
     def __init__(self, total: int = 0) -> None:
         self.total = total
@@ -290,8 +301,8 @@ class ProcessedKeys:
         return queues_pb2.QueueProcessedRow(key=key, offset=known.offset, wall_ms=known.wall_ms).SerializeToString()
 
     def restore(self, number: int, value: bytes) -> None:
-        """Load one processed idempotency key from its stored row. Call this in order of the sequence number, `number`.
-        Raises ValueError or DecodeError.
+        """Load one processed idempotency key from storage. Call this in order of the sequence number, `number`. Raises
+        ValueError or DecodeError.
         """
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
@@ -302,7 +313,8 @@ class ProcessedKeys:
         self._order.append(row.key)
 
     def remember(self, key: bytes, most: int, offset: int, wall_ms: int) -> bool:
-        """Remember that the record at `offset` was processed under `key`, and return whether the key is new.
+        """Remember that the record at `offset` was processed with the idempotency key `key`, and return whether the key
+        is new.
 
         At most `most` keys are kept.
         """
@@ -316,7 +328,7 @@ class ProcessedKeys:
         return True
 
     def trim(self, most: int) -> None:
-        """Forget the oldest processed keys until at most `most` remain."""
+        """Forget the oldest idempotency keys until at most `most` remain."""
         while len(self._order) > most:
             forgotten = self._known.pop(self._order.popleft())
             self.changed[forgotten.number] = None

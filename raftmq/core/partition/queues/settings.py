@@ -13,7 +13,7 @@ RULES, TIMED_RULES, DUE_RULES = 6, 12, 13
 
 
 class Ordering(IntEnum):
-    """The delivery order that a group guarantees. The numbers are in the log."""
+    """The delivery order that a queue group guarantees. The numbers are stored in the log."""
 
     NONE = 0
     KEY = 1
@@ -21,14 +21,16 @@ class Ordering(IntEnum):
 
 
 class AtEnd(IntEnum):
-    """What happens to a record that has failed too often. The numbers are stored in the log."""
+    """What happens to a record that has failed too often: it is dead-lettered or dropped. The numbers are stored in the
+    log.
+    """
 
     PARK = 0
     DROP = 1
 
 
 class QueueRetention(IntEnum):
-    """How a group affects log retention. The numbers are in the log."""
+    """How a queue group affects log retention. The numbers are stored in the log."""
 
     KEEP = 0
     """The topic's retention applies. Records that it removes before they are leased count as skipped."""
@@ -110,7 +112,7 @@ class QueueSettings:
     @property
     def needs_sweeps(self) -> bool:
         """Whether these settings use a feature that older releases lack, such as a delivery limit or dead-lettering on
-        expiry. These features were added together with the ``commands.Sweep`` command.
+        expiry. Such features need a cluster version that supports bulk removal (``commands.Sweep``).
         """
         return any(
             (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
@@ -118,7 +120,9 @@ class QueueSettings:
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """A sort key that tells which of two versions of a group's settings is newer: the newer one is greater."""
+        """A sort key that tells which of two versions of a queue group's settings is newer: the newer one is
+        greater.
+        """
         return self.version, self.drain_parts, self.rules
 
     def backoff_ms(self, failures: int, salt: int) -> int:

@@ -1,4 +1,4 @@
-"""Encodes the state of queue groups as key-value rows in the ``state`` column family, and restores it from them.
+"""Encodes the state of queue groups as key-value pairs in RocksDB's ``state`` column family, and restores it from them.
 
 Every key begins with the group's number. A row depends only on the group's state, not on when the rows were taken, so a
 replica's stored rows can be compared with the result of a replay.
@@ -40,7 +40,7 @@ def group_key(queue_id: QueueId) -> bytes:
 
 
 def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
-    """Yield the rows that changed, in any order, and mark them as stored."""
+    """Yield the key-value pairs of persisted queue state that changed, in any order, and mark them as written."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.changed:
         yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), _encode_open(group, page)
@@ -58,7 +58,9 @@ def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
 
 
 def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes]]:
-    """Yield the storage keys of all of a queue group's rows, both current rows and rows that were written earlier."""
+    """Yield all storage keys of a queue group's persisted state, including keys that were written earlier and are no
+    longer in use.
+    """
     yield StateKind.QUEUE_GROUP, group_key(queue_id)
     leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
     for kind, numbers, changed in (
@@ -73,7 +75,7 @@ def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, 
 
 
 def all_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes, bytes]]:
-    """Yield all rows of the group, sorted by kind and key."""
+    """Yield the queue group's whole state as key-value pairs for storage, sorted by kind and key."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.pages():
         value = _encode_open(group, page)
@@ -98,7 +100,9 @@ def held_key(offset: int) -> bytes:
 
 
 def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
-    """Restore a group from its QUEUE_GROUP row, without records and leases. Raises ValueError or DecodeError."""
+    """Restore a queue group from its main persisted value (kind QUEUE_GROUP), without its records and leases. Raises
+    ValueError or DecodeError.
+    """
     row = queues_pb2.QueueGroupRow.FromString(value)
     group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)
     group.frontier, group.closed = row.frontier, row.closed
@@ -119,7 +123,9 @@ def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
 
 
 def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, value: bytes) -> None:
-    """Restore a row of one of `groups`. Raises ValueError, DecodeError, OverflowError or struct.error."""
+    """Restore one persisted key-value pair, such as a lease, into its queue group in `groups`. Raises ValueError,
+    DecodeError, OverflowError or struct.error.
+    """
     queue_id, number = _KEY.unpack(key)
     group = groups.get(QueueId(queue_id))
     if group is None:
@@ -143,7 +149,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
 
 
 def stored(group: QueueGroup) -> None:
-    """Mark all of the group's state as stored."""
+    """Mark all of the queue group's state as written to disk."""
     for changed in (group.open.changed, group.leases.changed, group.records.changed, group.parked.changed):
         changed.clear()
     group.processed.changed.clear()
@@ -155,7 +161,7 @@ def _encode_open(group: QueueGroup, page: int) -> bytes | None:
 
 
 def _known_counters(counters: list[int]) -> list[int]:
-    """Omit the most recently added counters from a stored group while they are 0, so that older releases can
+    """Omit the most recently added counters from a persisted queue group while they are 0, so that older releases can
     read it.
     """
     for counter in (QueueCounter.PURGED, QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):

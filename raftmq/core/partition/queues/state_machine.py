@@ -43,7 +43,9 @@ class Bounds(NamedTuple):
 
 
 class Due(NamedTuple):
-    """When the next queue timer is due, in log ticks and in wall-clock time. None means no timer on that clock."""
+    """When the next queue timer is due on each of two clocks: the log's monotonic clock (`log_tick`) and wall-clock
+    time. None means no timer on that clock.
+    """
 
     log_tick: int | None
     wall_ms: int | None
@@ -133,7 +135,7 @@ class Queues:
         return Offset(min(map(self._first_idle, self.groups.values())))
 
     def known_below(self) -> Offset:
-        """Return the lowest offset that some queue group has not yet enqueued from the log.
+        """Return the lowest offset that some queue group has not yet read from the log.
 
         A trim for age or size stops here, because later records may be scheduled.
         """
@@ -146,8 +148,8 @@ class Queues:
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
-        """Validate acknowledgements and other settlements against the leases at `log_tick`, the time of the next log
-        entry. Return the reason if one is invalid, or "" if all are valid.
+        """Check that acknowledgements and rejections refer to leases that are still valid at `log_tick`, the time of
+        the next log entry. Return the reason if one is invalid, or "" if all are valid.
         """
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
@@ -166,7 +168,7 @@ class Queues:
         return ""
 
     def check(self, now: Now) -> None:
-        """Check the invariants of every group and raise AssertionError if one fails. For tests and simulation."""
+        """Check the invariants of every queue group and raise AssertionError if one fails. For tests and simulation."""
         for queue_id in sorted(self.groups):
             check_group(self.groups[queue_id], now)
         for offset in self.held.records:
@@ -246,7 +248,9 @@ class Queues:
     # -- rows ------------------------------------------------------------------------------------------------------
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
-        """Return the rows that changed since the last call, sorted by kind and key."""
+        """Return the key-value pairs of persisted queue state that changed since the last call, sorted by
+        kind and key.
+        """
         if not (self._changed or self._gone or self.held.changed):
             return []
         changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
@@ -261,7 +265,7 @@ class Queues:
         return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return all rows, sorted by kind and key."""
+        """Return the state of all queue groups as key-value pairs for storage, sorted by kind and key."""
         found = [
             row for queue_id in sorted(self.groups) for row in state_codec.all_rows(queue_id, self.groups[queue_id])
         ]
@@ -269,7 +273,9 @@ class Queues:
         return sorted(found)
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
-        """Rebuild all queue groups from their stored rows. The caller reports any decoding error as CorruptState."""
+        """Rebuild all queue groups from their persisted key-value pairs. The caller reports any decoding error as
+        CorruptState.
+        """
         others: list[tuple[StateKind, bytes, bytes]] = []
         for kind, key, value in sorted(stored, key=lambda row: row[:2]):
             if kind is StateKind.QUEUE_GROUP:
@@ -403,9 +409,9 @@ class Queues:
             yield from _first_not_held(offsets, below, most, self.held)
 
     def _first_idle(self, group: QueueGroup) -> int:
-        """Return the lowest offset that a group must still read from the log to deliver it. Delayed, in-flight and
-        dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return the
-        next offset to enqueue.
+        """Return the lowest offset that a queue group must still read from the log to deliver it. Delayed, in-flight
+        and dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return
+        the next offset to enqueue.
         """
         lowest = [
             offset
