@@ -94,9 +94,11 @@ class OffsetCopier:
             await self._commit(group.name, changes.backward, topic_ids, rewind=True)
             self._previous[group.name] = group.commits
         except GroupNotEmpty:
-            self._warn(f"the offsets of group {group.name} are not copied while it has members in this cluster")
+            self._warn(
+                f"the offsets of consumer group {group.name} are not copied while it has members in this cluster"
+            )
         except (InvalidArgument, PreconditionFailed) as error:
-            self._warn(f"the offsets of group {group.name} cannot be copied: {error.message}")
+            self._warn(f"the offsets of consumer group {group.name} cannot be copied: {error.message}")
             return {topic for topic, _ in (*changes.forward, *changes.backward)}
         return set()
 

@@ -130,9 +130,13 @@ class ConsumerGroup:
             return found
         if instance_id and any(member.instance_id == instance_id for member in self.members.values()):
             raise FencedMember(
-                f"another member of group {self.name} has taken over this instance id", field="instance_id"
+                f"another member of consumer group {self.name} has taken over this static instance id",
+                field="instance_id",
             )
-        raise UnknownMember(f"group {self.name} has no such member: its session expired, or it left", field="member_id")
+        raise UnknownMember(
+            f"consumer group {self.name} has no such member: its session expired, or it left. Join the group again",
+            field="member_id",
+        )
 
     def _view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
         if not self._views:
@@ -155,13 +159,15 @@ class ConsumerGroup:
         """
         if self.classic is not None:
             raise PreconditionFailed(
-                f"group {self.name} has members that use Kafka's protocol, so gRPC members cannot join it",
+                f"consumer group {self.name} has members that use Kafka's protocol, so gRPC members cannot join it",
                 field="group",
             )
         known = self.members.get(member.member_id)
         holder = known or self._holder_of(member.instance_id)
         if holder is None and len(self.members) >= MEMBERS_MAX:
-            raise PreconditionFailed(f"group {self.name} has reached the limit of {MEMBERS_MAX} members", field="group")
+            raise PreconditionFailed(
+                f"consumer group {self.name} has reached the limit of {MEMBERS_MAX} members", field="group"
+            )
         joined = self.epoch + 1 if known is None else known.joined_epoch
         member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
         chosen = assignor or self.assignor
@@ -181,8 +187,8 @@ class ConsumerGroup:
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
             raise PreconditionFailed(
-                f"the members of group {self.name} have {others} topic subscriptions, and {len(member.topics)} more "
-                f"would exceed the limit of {SUBSCRIPTIONS_MAX}",
+                f"the members of consumer group {self.name} have {others} topic subscriptions, and "
+                f"{len(member.topics)} more would exceed the limit of {SUBSCRIPTIONS_MAX}",
                 field="topics",
             )
 
@@ -307,7 +313,8 @@ class ConsumerGroup:
         self.expect_committer(member_id)
         if self.classic is None and member_id and epoch > self.epoch:
             raise StaleMember(
-                f"member epoch {epoch} is newer than the current epoch of group {self.name}", field="member_epoch"
+                f"member epoch {epoch} is newer than the current epoch of consumer group {self.name}",
+                field="member_epoch",
             )
         results: list[RaftmqError | None] = []
         for key, position in change.offsets:
@@ -348,7 +355,7 @@ class ConsumerGroup:
                 self.member(member_id)
         elif self.members or self.classic is not None:
             raise GroupNotEmpty(
-                f"group {self.name} has active members, so only a member may commit offsets", field="member_id"
+                f"consumer group {self.name} has active members, so only a member may commit offsets", field="member_id"
             )
 
     def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
@@ -372,8 +379,8 @@ class ConsumerGroup:
         kept += self.pending.metadata_size()
         if kept + more > METADATA_BYTES_MAX:
             raise PreconditionFailed(
-                f"the offsets of group {self.name} have {kept} characters of metadata, and {more} more would exceed "
-                f"the limit of {METADATA_BYTES_MAX}",
+                f"the offsets of consumer group {self.name} have {kept} characters of metadata, and {more} more "
+                f"would exceed the limit of {METADATA_BYTES_MAX}",
                 field="offsets",
             )
 
@@ -400,7 +407,9 @@ class ConsumerGroup:
         if known is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
             if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
-                return PreconditionFailed(f"group {self.name} has reached the limit of {OFFSETS_MAX} committed offsets")
+                return PreconditionFailed(
+                    f"consumer group {self.name} has reached the limit of {OFFSETS_MAX} committed offsets"
+                )
             return None
         if position.offset < known.offset and not rewind:
             return PreconditionFailed(
@@ -420,7 +429,7 @@ class ConsumerGroup:
         """
         self.expect_empty()
         if len({*self._keys(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
-            raise PreconditionFailed(f"group {self.name} can have at most {OFFSETS_MAX} committed offsets")
+            raise PreconditionFailed(f"consumer group {self.name} can have at most {OFFSETS_MAX} committed offsets")
         self.pending.forget(key for key, _ in wanted)
         for key, position in wanted:
             self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
@@ -444,7 +453,7 @@ class ConsumerGroup:
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
             raise PreconditionFailed(
-                f"group {self.name} cannot be expired because a member has joined or offsets were committed "
+                f"consumer group {self.name} cannot be expired because a member has joined or offsets were committed "
                 "since it became idle",
                 field="group",
             )
@@ -467,15 +476,20 @@ class ConsumerGroup:
     def expect_decided(self) -> None:
         """Raise NotReady while an open transaction has committed offsets in this consumer group."""
         if self.pending:
-            raise NotReady(f"group {self.name} has pending offsets in an open transaction", field="group")
+            raise NotReady(
+                f"consumer group {self.name} has pending offsets in an open transaction: retry when it has ended",
+                field="group",
+            )
 
     def expect_empty(self) -> None:
         """Raise GroupNotEmpty if the consumer group has members."""
         if self.size:
-            raise GroupNotEmpty(f"group {self.name} has {self.size} members: stop them first", field="group")
+            raise GroupNotEmpty(f"consumer group {self.name} has {self.size} members: stop them first", field="group")
 
     def set_classic(self, members: ClassicMembers | None) -> None:
         """Set the members that use Kafka's protocol. Raises GroupNotEmpty if the group has gRPC members."""
         if self.members:
-            raise GroupNotEmpty(f"group {self.name} has gRPC members, so Kafka clients cannot join it", field="group")
+            raise GroupNotEmpty(
+                f"consumer group {self.name} has gRPC members, so Kafka clients cannot join it", field="group"
+            )
         self.classic, self.resting_since = members, 0

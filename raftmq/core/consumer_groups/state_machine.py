@@ -276,9 +276,9 @@ class GroupsMachine(StateMachine):
                     )
                 return ConsumerGroup(name)
             case commands.Commit() | commands.ConfirmRevocation() | commands.Leave():
-                raise UnknownMember(f"group {name} has no members", field="member_id")
+                raise UnknownMember(f"consumer group {name} has no members", field="member_id")
             case _:
-                raise UnknownGroup(f"there is no group {name}", field="group")
+                raise UnknownGroup(f"there is no consumer group {name}", field="group")
 
     def expect_possible(self, name: str, change: Change) -> None:
         """Validate a consumer group change before it is proposed, by raising the error that applying it would cause.

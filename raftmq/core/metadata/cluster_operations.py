@@ -205,7 +205,9 @@ def repair_node(
             field="node_id",
         )
     if answered in image.removed:
-        raise PreconditionFailed(f"the disk of node {node} was removed from the cluster", field="node_id")
+        raise PreconditionFailed(
+            f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
+        )
     lost = _lost(image, answered)
     if known.id == answered and not lost:
         raise PreconditionFailed(
@@ -255,8 +257,8 @@ def move_replica(
         raise PreconditionFailed(f"node {target} is drained, so it cannot receive a replica", field="to_node_id")
     if partition.move is not None:
         raise PreconditionFailed(
-            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: wait "
-            "until that move has finished",
+            f"cluster operation {partition.move.operation} is moving a replica of partition {number} of "
+            f"{topic_name}: wait until that move has finished",
             field="partition",
         )
     _check_move_quorum(topic, partition, source, in_sync, "partition")
@@ -270,7 +272,7 @@ def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
     """Start a cluster rebalance of about `moves` replica moves. Raises PreconditionFailed if one is running."""
     for running in image.running():
         if running.kind is OperationKind.BALANCE:
-            raise PreconditionFailed(f"operation {running.id} is already balancing the cluster")
+            raise PreconditionFailed(f"cluster operation {running.id} is already balancing the cluster")
     return [_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
 
 
@@ -280,16 +282,16 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
     """
     known = image.operations.get(operation)
     if known is None:
-        raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+        raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
     if known.is_over:
         is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
         back = f". {_return_to_service_hint(known.node)}" if is_drained else ""
         raise PreconditionFailed(
-            f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
+            f"cluster operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
         )
     if known.kind is OperationKind.REMOVE_NODE:
         raise PreconditionFailed(
-            f"node {known.node} is removed already, so operation {operation} can no longer be cancelled",
+            f"node {known.node} is removed already, so cluster operation {operation} can no longer be cancelled",
             field="operation_id",
         )
     return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
@@ -438,7 +440,7 @@ def check_address(peer_host: str, peer_port: int) -> None:
     """Raise InvalidArgument if no node can have this address."""
     check_host(peer_host, "peer_host")
     if not 1 <= peer_port <= _PORT_MAX:
-        raise InvalidArgument(f"must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
+        raise InvalidArgument(f"the port must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
 
 
 def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
@@ -513,7 +515,7 @@ def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
         overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
         if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
-                f"operation {running.id} ({running.kind.name}) is in progress for node {running.node}: wait "
+                f"cluster operation {running.id} ({running.kind.name}) is in progress for node {running.node}: wait "
                 "until it has ended",
                 field="node_id",
             )

@@ -456,7 +456,8 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
         check_pattern(binding.routing_key)
     if binding.any and not binding.headers:
         raise InvalidArgument(
-            "a binding that matches any of its headers must list at least one header", field="binding.headers"
+            "a binding that matches on any one header (x-match=any) must list at least one header",
+            field="binding.headers",
         )
     _check_headers(binding)
     _check_label(binding.label, "binding.label")

@@ -56,7 +56,7 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
         )
     if known.id != event.id:
         raise PreconditionFailed(
-            f"node {event.id.node} is registered with store id {known.id.store:x}, but now reports "
+            f"node {event.id.node} is registered with disk id {known.id.store:x}, but now reports "
             f"{event.id.store:x}: its disk was replaced or emptied. Restore the old directory, or repair the node",
             field="id.store",
         )

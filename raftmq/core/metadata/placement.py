@@ -105,7 +105,7 @@ def place(
         fenced = sorted(node.id.node for node in nodes if node.fenced)
         raise NotEnoughReplicas(
             f"a replication factor of {replication_factor} needs that many live nodes, but there are only "
-            f"{count_hosts(live)}" + (f" (nodes {fenced} are fenced as down)" if fenced else "")
+            f"{count_hosts(live)}" + (f" (nodes {fenced} are down)" if fenced else "")
         )
     spread = _Spread(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]

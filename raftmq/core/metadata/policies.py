@@ -128,7 +128,7 @@ def validated(policy: PolicySet) -> PolicySet:
     if policy.apply_to not in APPLY_TO:
         raise InvalidArgument(f"must be one of {', '.join(APPLY_TO)}", field="policy.apply_to")
     if not -(2**63) <= policy.priority < 2**63:
-        raise InvalidArgument("must fit into 64 bits", field="policy.priority")
+        raise InvalidArgument("a policy's priority must fit into 64 bits", field="policy.priority")
     try:
         compiled(policy.pattern)
     except ValueError as error:

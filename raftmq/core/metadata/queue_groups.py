@@ -118,7 +118,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
         return []
     if request.expected_version not in (0, version):
         raise UnexpectedVersion(
-            f"group {request.name} is at version {version}, but the request expected version "
+            f"queue group {request.name} is at version {version}, but the request expected version "
             f"{request.expected_version}",
             field="expected_version",
             metadata={"version": str(version)},
@@ -150,7 +150,7 @@ def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, Q
     for position, (name, settings) in enumerate(groups):
         try:
             if name in decided:
-                raise InvalidArgument(f"group {name} is listed twice in the request", field="group")
+                raise InvalidArgument(f"queue group {name} is listed twice in the request", field="group")
             (event,) = set_group(image, SetQueueGroup(topic, name, settings))
         except RaftmqError as error:
             error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
@@ -189,7 +189,7 @@ def check_settings(settings: QueueSettings) -> None:
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
-        raise InvalidArgument('must be "key" or "header:NAME"', field="settings.fair_by")
+        raise InvalidArgument('the fair-queuing key must be "key" or "header:NAME"', field="settings.fair_by")
     if settings.dead_letter_exchange:
         check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
         check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
@@ -214,7 +214,7 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
             raise InvalidArgument("dead_letter_remove requires a dead-letter topic or exchange", field=field)
     elif name == request.topic:
         raise InvalidArgument(
-            "the dead-letter topic must not be the group's own topic, or failed messages would be delivered again",
+            "the dead-letter topic must not be the queue's own topic, or failed messages would be delivered again",
             field=field,
         )
     elif is_own(name):
@@ -253,7 +253,7 @@ def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
     for option in QUEUE_GROUP_SETTINGS:
         if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):
             raise InvalidArgument(
-                f"{option.name} cannot be altered: create another group, or delete and recreate this one",
+                f"{option.name} cannot be altered: create another queue group, or delete and recreate this one",
                 field=f"settings.{option.path}",
             )
 

@@ -233,7 +233,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     for key, value in sorted(stored):
         tables[Table(int.from_bytes(key[:1], "big"))].append((key[1:], value))
     if not tables[Table.HEADER]:
-        raise ValueError("the stored metadata snapshot has no header row")
+        raise ValueError("the stored metadata snapshot has no header")
     head = _only(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
     nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])

@@ -42,7 +42,7 @@ class MetadataMachine(StateMachine):
         if not found:
             return
         if any(kind is not StateKind.METADATA for kind, _, _ in found):
-            raise ValueError("the stored cluster metadata is corrupt: it contains a row that is not a metadata row")
+            raise ValueError("the stored cluster metadata is corrupt: it contains a key of another state machine")
         self.image, applied = snapshot_codec.decode((key, value) for _, key, value in found)
         self.applied_index, self.raft_start = LogIndex(applied.applied_index), LogIndex(applied.raft_start)
         self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)

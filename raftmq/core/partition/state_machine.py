@@ -271,7 +271,7 @@ class PartitionMachine(StateMachine):
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(
                 entry,
-                f"has a timestamp earlier than that of the previous entry: log tick {entry.log_tick} after "
+                f"has a timestamp earlier than that of the previous entry: monotonic time {entry.log_tick} after "
                 f"{self.log_tick}, wall-clock time {entry.wall_ms} after {self.wall_ms}",
             )
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
@@ -339,9 +339,7 @@ class PartitionMachine(StateMachine):
             raise poison(entry, f"holds {error}") from None
         objection = self.queues.objection(settles, entry.log_tick)
         if objection:
-            raise poison(
-                entry, f"holds an invalid settlement (such as an acknowledgement) of queue messages: {objection}"
-            )
+            raise poison(entry, f"holds an invalid acknowledgement or rejection of queue messages: {objection}")
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
@@ -379,7 +377,10 @@ class PartitionMachine(StateMachine):
         except ValueError as error:
             raise poison(entry, f"holds {error}") from None
         if batch.producer_id or batch.message_id:
-            raise poison(entry, f"has per-record ids, so it must not also have a producer id or message id: {batch}")
+            raise poison(
+                entry,
+                f"has per-record deduplication ids, so it must not also have a producer id or message id: {batch}",
+            )
         for record_id in ids:
             if self.message_ids.original(record_id, entry.log_tick) is not None:
                 raise poison(

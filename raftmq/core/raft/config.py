@@ -1,4 +1,4 @@
-"""The timeouts and size limits of one Raft group."""
+"""The settings of one Raft group. Durations are in the unit of the caller's clock (ticks), and sizes in bytes."""
 
 from __future__ import annotations
 

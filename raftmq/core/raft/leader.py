@@ -234,7 +234,7 @@ class Leader(RoleBehaviour):
         assert progress is not None
         if progress.suspect:
             raise TransferRefused(
-                f"cannot transfer leadership to {target}, which is suspect: it may have lost log entries"
+                f"cannot transfer leadership to {target}, because that replica may have lost log entries"
             )
         if self.transfer_target == target:
             return

@@ -27,10 +27,10 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
             field=field,
         )
     if count > RECORD_IDS_MAX:
-        raise InvalidArgument(f"a batch must have at most {RECORD_IDS_MAX} record ids, not {count}", field=field)
+        raise InvalidArgument(f"a batch must have at most {RECORD_IDS_MAX} deduplication ids, not {count}", field=field)
     for position, record_id in enumerate(ids):
         if not record_id:
-            raise InvalidArgument("a record id must not be empty", field=f"{field}[{position}]")
+            raise InvalidArgument("a record's deduplication id must not be empty", field=f"{field}[{position}]")
         check_message_id(record_id, f"{field}[{position}]")
 
 
@@ -64,9 +64,9 @@ def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:
     try:
         ids = tuple(storage_pb2.BatchRecordIds.FromString(stored).ids)
     except DecodeError:
-        raise ValueError("record ids that cannot be decoded") from None
+        raise ValueError("deduplication ids that cannot be decoded") from None
     if not len(ids) == len(set(ids) - {""}) == count:
         raise ValueError(
-            f"{len(set(ids) - {''})} distinct record ids for {count} records, but each record needs exactly one"
+            f"{len(set(ids) - {''})} distinct deduplication ids for {count} records, but each record needs exactly one"
         )
     return ids

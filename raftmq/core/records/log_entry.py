@@ -196,7 +196,7 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     elif len(payload) != payload_length:
         raise CorruptEntry(f"the log entry has a payload of {len(payload)} bytes, but its header says {payload_length}")
     elif crc32c(payload) != payload_crc:
-        raise CorruptEntry("payload checksum mismatch")
+        raise CorruptEntry("log entry payload checksum mismatch")
     return LogEntry(
         index,
         term,

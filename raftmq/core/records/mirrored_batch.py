@@ -70,12 +70,14 @@ def check_mirrored(
 def _checked_header(batch: types_pb2.RecordBatch, span: int, max_batch_bytes: int) -> types_pb2.BatchHeader:
     if batch.header.producer_id or batch.header.message_id or batch.header.codec == types_pb2.CODEC_KAFKA:
         raise InvalidArgument(
-            "a mirrored batch must be a RecordSet without a producer id or a message id", field="batch.header"
+            "a mirrored batch must use raftmq's RecordSet format, not Kafka's, and must not have a producer id or "
+            "a message id",
+            field="batch.header",
         )
     is_sparse = batch.header.count != span
     if batch.header.flags != (FLAG_SPARSE if is_sparse else 0):
         raise InvalidArgument(
-            f"the sparse flag must be the only flag, and set only if there are gaps: the batch has "
+            "a mirrored batch must set the sparse flag exactly if it has offset gaps, and no other flag: it has "
             f"{batch.header.count} records for {span} offsets",
             field="batch.header.flags",
         )
@@ -87,7 +89,7 @@ def _checked_header(batch: types_pb2.RecordBatch, span: int, max_batch_bytes: in
         deltas = decode_offset_deltas(*open_record_set(header, batch.records))
         if len(deltas) != header.count or deltas[-1] != span - 1 or deltas != sorted(set(deltas)):
             raise InvalidArgument(
-                f"each record of a sparse batch must have an offset delta, and they must ascend to {span - 1}",
+                f"in a batch with offset gaps, every record needs an offset delta, and they must ascend to {span - 1}",
                 field="batch.records",
             )
     return header

@@ -243,7 +243,7 @@ class TestRegisterNode:
 
     def test_another_disk(self) -> None:
         with pytest.raises(
-            PreconditionFailed, match=r"store id abc2, but now reports 63: its disk was replaced"
+            PreconditionFailed, match=r"disk id abc2, but now reports 63: its disk was replaced"
         ) as caught:
             nodes.register_node(THREE, registration(2, id=ReplicaId(NodeId(2), StoreId(0x63))))
         assert caught.value.field == "id.store"

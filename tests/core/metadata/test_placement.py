@@ -72,9 +72,7 @@ def test_fenced_nodes_get_nothing() -> None:
 
 
 def test_too_few_live_nodes_are_refused_and_the_fenced_ones_named() -> None:
-    with pytest.raises(
-        NotEnoughReplicas, match=r"factor of 3 .* there are only 2 \(nodes \[2, 3\] are fenced as down\)"
-    ):
+    with pytest.raises(NotEnoughReplicas, match=r"factor of 3 .* there are only 2 \(nodes \[2, 3\] are down\)"):
         place([node(1), node(3, fenced=True), node(2, fenced=True), node(4)], 1, 3, {})
     with pytest.raises(NotEnoughReplicas, match=r"there are only 0$"):
         place([], 1, 1, {})

@@ -70,12 +70,12 @@ def read_settles(stored: bytes) -> tuple[Settle, ...]:
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:
-        raise ValueError("queue settlements (such as acknowledgements) that cannot be decoded") from None
+        raise ValueError("queue acknowledgements or rejections that cannot be decoded") from None
     ops = command_from_proto(parse_strictly(queues_pb2.QueueCommand, command)).ops
     settles = tuple([op for op in ops if isinstance(op, Settle)])
     if not settles or len(settles) != len(ops):
         raise ValueError(
-            "a batch whose attached queue operations are missing or are not all settlements (such as acknowledgements)"
+            "a batch whose attached queue operations are missing or are not all acknowledgements or rejections"
         )
     return settles
 
@@ -220,14 +220,18 @@ def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
     keys, offsets = tuple(message.processed_keys), tuple(message.offsets)
     _require(
         not keys or len(keys) == len(offsets),
-        f"a settlement with {len(keys)} processed keys for {len(offsets)} records",
+        f"an acknowledgement with {len(keys)} idempotency keys for {len(offsets)} records",
     )
     _require(max(map(len, keys), default=0) <= PROCESSED_KEY_BYTES_MAX, "a processed key that is too long")
-    _require(len(message.reason.encode()) <= REASON_BYTES_MAX, "a settlement whose reason is too long")
-    _require(len(message.error.encode()) <= ERROR_BYTES_MAX, "a settlement whose error text is too long")
+    _require(
+        len(message.reason.encode()) <= REASON_BYTES_MAX, "an acknowledgement or rejection whose reason is too long"
+    )
+    _require(
+        len(message.error.encode()) <= ERROR_BYTES_MAX, "an acknowledgement or rejection whose error text is too long"
+    )
     _require(
         not message.undelivered or message.verdict == SettleKind.RELEASE,
-        "a settlement that marks records as undelivered but does not release them",
+        "an acknowledgement or rejection that marks records as undelivered but does not release them",
     )
     delay = message.delay_ms if message.HasField("delay_ms") else None
     return Settle(

@@ -208,7 +208,7 @@ class QueueGroup:
                 return iter(sorted(offset for offset in leased if offset >= first))
             case RecordState.CLOSED:
                 raise ValueError(
-                    "finished (closed) messages cannot be listed, because the queue group tracks only unfinished ones"
+                    "acknowledged or dropped messages cannot be listed, because the queue keeps no state for them"
                 )
 
     def is_idle(self, offset: int) -> bool:

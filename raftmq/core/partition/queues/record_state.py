@@ -56,7 +56,9 @@ class Column:
         """
         page = array(self._code, values)  # type: ignore[call-overload]
         if len(page) not in (0, WIDTH):
-            raise ValueError(f"a stored page of record attributes has an invalid length of {len(page)} records")
+            raise ValueError(
+                f"a stored chunk of a queue's record attributes has an invalid length of {len(page)} records"
+            )
         if page:
             self.pages[number] = page
 

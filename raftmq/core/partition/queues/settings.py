@@ -150,7 +150,7 @@ class QueueSettings:
             )
         if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES):
             raise ValueError(
-                f"queue group settings that need version {message.rules} of the delivery rules, which this "
+                f"queue group settings that need version {message.rules} of the delivery semantics, which this "
                 "release does not support"
             )
         is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1

@@ -129,12 +129,14 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
     queue_id, number = _KEY.unpack(key)
     group = groups.get(QueueId(queue_id))
     if group is None:
-        raise ValueError(f"a stored row belongs to queue group {queue_id}, which does not exist")
+        raise ValueError(f"a stored key belongs to queue group {queue_id}, which does not exist")
     match kind:
         case StateKind.QUEUE_OPEN:
             bits = int.from_bytes(queues_pb2.QueueOpenRow.FromString(value).open, "little")
             if bits >> WIDTH:
-                raise ValueError("a stored bitmap of a queue group's unfinished offsets is larger than one page")
+                raise ValueError(
+                    "a stored bitmap of a queue group's unfinished offsets is longer than the fixed chunk size"
+                )
             group.open.set_page(number, bits)
         case StateKind.QUEUE_LEASE:
             group.leases.add(LeaseId(number), Lease.decode(value))
@@ -145,7 +147,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
         case StateKind.QUEUE_PROCESSED:
             group.processed.restore(number, value)
         case _:
-            raise ValueError(f"a stored row has kind {kind!r}, which is not valid for a queue group")
+            raise ValueError(f"a stored key has kind {kind!r}, which is not valid for a queue group")
 
 
 def stored(group: QueueGroup) -> None:

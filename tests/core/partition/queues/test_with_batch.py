@@ -59,7 +59,7 @@ def test_a_verdict_that_does_not_count_is_poison_and_changes_nothing(settles: tu
     partition.ack(LeaseId(1), 1)
     assert partition.machine.queues.objection(settles, 0)
     before = partition.machine.all_rows()
-    with pytest.raises(PoisonEntry, match="holds an invalid settlement"):
+    with pytest.raises(PoisonEntry, match="holds an invalid acknowledgement or rejection"):
         partition.machine.apply(entry(partition, *settles, producer=(5, 0, 0)))
     assert partition.machine.all_rows() == before
 
