@@ -246,7 +246,7 @@ def _uses_version_11_settings(request: admin_pb2.CreateTopicRequest | admin_pb2.
 
 
 def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
-    """Validate and convert the queue groups of a request."""
+    """Validate and convert the work queues (queue groups) of a CreateTopic request."""
     groups = []
     for position, group in enumerate(request.queue_groups):
         try:

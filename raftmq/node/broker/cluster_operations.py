@@ -1,4 +1,4 @@
-"""Operator calls that change or copy replicas: cluster operations, disaster recovery and backups."""
+"""Operator calls that change or copy replicas: node changes, rebalancing, disaster recovery and backups."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _RESPONSES: dict[type[Any], type[Any]] = {
 
 
 class OperationService:
-    """The operation and recovery methods of the Cluster service.
+    """The methods of the Cluster service for quorum recovery and for long-running operations, such as draining a node.
 
     The controller leader drives operations and knows what they are waiting for. Any surviving node can run a recovery,
     because there may be no leader at all.
@@ -65,7 +65,9 @@ class OperationService:
         }
 
     async def begin(self, request: Any, context: CallContext) -> Any:
-        """Start an operation, or only describe it in a dry run."""
+        """Start a long-running cluster operation, such as adding or draining a node, or only describe it in a
+        dry run.
+        """
         operations, validate_only = self._operations, request.validate_only
         timeout_ms = context.within(DECISION_LIMIT_MS)
         match request:

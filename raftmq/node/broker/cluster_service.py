@@ -1,4 +1,5 @@
-"""The Cluster service, except for operations: nodes, replicas, leadership and one node's view of its peers.
+"""The Cluster service's methods for nodes, replicas, leadership and one node's view of its peers. Long-running
+operations, such as draining a node, are in ``cluster_operations``.
 
 No node sees the whole cluster: with one link cut, three nodes have three different views. For a full picture, query
 each node, directly or through another, and merge the responses (``raftmq.client.cluster``).
@@ -41,7 +42,7 @@ async def _never_accepts(_: NodeId) -> bool:
 
 @frozen
 class NodeHealth:
-    """Probes for what DescribeCluster reports about this node's health. The defaults describe a healthy node."""
+    """Callbacks that supply this node's health status to DescribeCluster. The defaults describe a healthy node."""
 
     unready: Callable[[], Sequence[str]] = tuple
     """Returns the readiness checks that fail, one line each."""
@@ -53,7 +54,9 @@ class NodeHealth:
 
 @frozen
 class SecurityStatus:
-    """What DescribeCluster reports about this node's security. The defaults describe an open node without TLS."""
+    """What DescribeCluster reports about this node's security. The defaults describe a node without authentication or
+    TLS.
+    """
 
     is_open: bool = True
     """Whether clients may connect without a user or a certificate."""
@@ -141,8 +144,8 @@ def restraints(
 
 
 def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
-    """Return one throttle report for each topic and group whose backlog limit has recently caused records to be
-    delayed, rejected or dropped.
+    """Return one throttle report for each topic, consumer group and work queue whose backlog limit has recently caused
+    records to be delayed, rejected or dropped.
     """
     found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
@@ -337,7 +340,7 @@ class ClusterService:
         return [group for group in groups if group.id in wanted]
 
     async def _state(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
-        """Describe a replica. The topic name is empty for the controller's group and for a deleted topic."""
+        """Describe a replica. The topic name is empty for the metadata Raft group and for a deleted topic."""
         status, peers = replica.node.status(), {}
         if status.role is Role.LEADER:
             peers = {member.node: peer for member, peer in sorted(status.peers.items())}
@@ -393,7 +396,7 @@ class ClusterService:
 
 
 def _groups_of(topic: str, image: MetadataImage) -> list[GroupId]:
-    """Return a topic's Raft groups, or none for an unknown topic. The empty name selects the controller's group."""
+    """Return a topic's Raft groups, or none for an unknown topic. The empty name selects the metadata Raft group."""
     if not topic:
         return [CONTROLLER_GROUP]
     found = image.topics.get(topic)

@@ -140,7 +140,7 @@ async def _breathe(number: int) -> None:
 
 def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bool) -> None:
     """Add a stored batch to a fetch response. A batch in Kafka's format is converted to raftmq's format, unless
-    `kafka_batches` is set. Other batches are copied only once.
+    `kafka_batches` is set. The payload of any other batch is copied as it is, and only once.
     """
     stored = response.batches.add(
         base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload

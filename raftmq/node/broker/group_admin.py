@@ -44,7 +44,7 @@ class Lag:
 
 
 def group_partitions(group: ConsumerGroup, image: MetadataImage) -> list[TopicPartition]:
-    """Return the existing partitions that the group's members read or that have committed offsets."""
+    """Return the existing partitions that the consumer group's members read or that have committed offsets."""
     read = {key for topic in group.facts.values() for key in topic.every()}
     read.update(classic_owners(group, image))
     return sorted(key for key in read | group.offsets.keys() if key.topic_id in image.topic_names)
@@ -134,7 +134,7 @@ async def lags(
     now_ms: int,
     context: CallContext,
 ) -> dict[TopicPartition, Lag]:
-    """Return the group's lag per partition, omitting partitions whose leaders do not respond."""
+    """Return the consumer group's lag per partition, omitting partitions whose leaders do not respond."""
     committed = {key: _committed(group, key) for key in wanted}
     found = await _offsets(dispatcher, committed, topics, context)
     return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
@@ -171,7 +171,7 @@ class LagWatch:
             await self.look()
 
     async def look(self) -> None:
-        """Poll the lag of all groups once."""
+        """Poll the lag of all consumer groups once."""
         groups = self._coordinator.led_groups()
         image = self._image()
         topics = topics_by_id(image) if groups else {}
@@ -216,7 +216,9 @@ class LagWatch:
     async def _ask(
         self, positions: Mapping[TopicPartition, int], topics: Mapping[int, TopicRecord]
     ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
-        """Request offsets without waiting for a leader election, which would delay the metrics of all groups."""
+        """Request offsets without waiting for a leader election, which would delay the metrics of all
+        consumer groups.
+        """
         if not positions:
             return {}
         return await _offsets(
@@ -369,7 +371,7 @@ class GroupAdminService:
         if group is not None and group.size and self._view.controller.image.cluster_version >= OFFSETS_LEFT:
             if group.reads(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
-                    f"members of group {group.name} read topic {topic.name}: stop them first", field="group"
+                    f"members of consumer group {group.name} read topic {topic.name}: stop them first", field="group"
                 )
             unread_in = group.generation
         await self._coordinator.change(at, request.group, DeleteOffsets(keys, unread_in), context.within(LIMIT_MS))

@@ -52,7 +52,7 @@ WAIT_MAX_MS = 60_000
 
 
 def group_name(name: str) -> str:
-    """Validate and return a group name."""
+    """Validate and return a consumer group name."""
     if not name:
         raise InvalidArgument("is required", field="group")
     if not is_group_name(name):
@@ -170,7 +170,7 @@ def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
 
 
 def check_poll(request: groups_pb2.PollRequest) -> None:
-    """Validate the group, member and positions of a Poll request."""
+    """Validate the consumer group, member and positions of a Poll request."""
     group_name(request.group)
     _member_id(request.member_id)
     if not request.member_epoch:
@@ -277,7 +277,7 @@ class GroupService:
             raise NotReady("the consumer group coordinators are still being created: try again")
         if not self._view.controller.is_current():
             raise NotReady("this node has not yet received the current consumer groups from the controller")
-        raise UnknownGroup(f"there is no group {name}", field="group")
+        raise UnknownGroup(f"there is no consumer group {name}", field="group")
 
     def _create(self) -> None:
         if self._creating is None or self._creating.done():
@@ -394,14 +394,15 @@ class GroupService:
         group = machine.groups.get(request.group)
         response = groups_pb2.FetchOffsetsResponse(header=self._view.header(at))
         if group is None and request.member_id:
-            raise UnknownMember(f"group {request.group} has no members", field="member_id")
+            raise UnknownMember(f"consumer group {request.group} has no members", field="member_id")
         if group is None:
-            raise UnknownGroup(f"there is no group {request.group}", field="group")
+            raise UnknownGroup(f"there is no consumer group {request.group}", field="group")
         if request.member_id:
             group.member(request.member_id)
             if request.member_epoch > group.epoch:
                 raise StaleMember(
-                    f"member epoch {request.member_epoch} is ahead of the group's epoch", field="member_epoch"
+                    f"member epoch {request.member_epoch} is higher than the consumer group's current epoch",
+                    field="member_epoch",
                 )
         names, wanted = self.names(), self._wanted(request)
         if request.member_id:
@@ -411,7 +412,7 @@ class GroupService:
         doubtful = [key for key in group.pending if _is_among(key, wanted)]
         if doubtful and not request.despite_transactions:
             raise NotReady(
-                f"an open transaction has pending offsets for group {group.name}: retry when it has ended",
+                f"an open transaction has pending offsets for consumer group {group.name}: retry when it has ended",
                 retry_after_ms=DOUBT_RETRY_MS,
             )
         response.in_doubt.extend(partitions_of(doubtful, names))
@@ -419,7 +420,8 @@ class GroupService:
             if _is_among(key, wanted):
                 if not self._view.controller.image.has_heard_of(key.topic_id):
                     raise NotReady(
-                        f"the group has offsets for topic {key.topic_id}, which is not in this node's metadata yet"
+                        f"the consumer group has offsets for topic id {key.topic_id}, which is not in this node's "
+                        "metadata yet"
                     )
                 if key.topic_id in names:
                     position = committed.position

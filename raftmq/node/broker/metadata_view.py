@@ -46,7 +46,9 @@ NAME_SHOWN = 100
 
 
 class TransactionParts(Protocol):
-    """The interface through which a leader adds partitions and groups to a transaction, and appends in one."""
+    """The interface through which a leader adds partitions and consumer groups to a transaction, and appends
+    transactional records.
+    """
 
     async def enlist(
         self,
@@ -108,7 +110,7 @@ class MetadataView:
         is not current.
         """
         if topic_id and not self.controller.image.has_heard_of(topic_id):
-            raise NotReady(f"this node's metadata does not include topic {topic_id} yet", field=f"{field}_id")
+            raise NotReady(f"this node's metadata does not include topic id {topic_id} yet", field=f"{field}_id")
         topic = self.any_topic(name, field)
         if topic_id not in (0, topic.topic_id):
             raise UnknownTopic(
@@ -155,7 +157,7 @@ class MetadataView:
         return [topic.partitions[number] for number in sorted(set(numbers))] or list(topic.partitions)
 
     def by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
-        """Group `partitions` by leader. Each partition without a known leader forms a group of its own."""
+        """Group `partitions` by leader. Each partition without a known leader is returned separately."""
         found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
             leader = self.local_partitions.leader_of(partition.group)
@@ -165,7 +167,7 @@ class MetadataView:
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
         """Return the limits that apply to each append to `topic`: its minimum in-sync replicas, its maximum batch size,
-        and the backlog limits of the topic and its queue groups.
+        and the backlog limits of the topic and its work queues (queue groups).
 
         Every writer except a mirror calls this, so it also raises the errors of ``expect_writable``.
         """
@@ -276,7 +278,9 @@ class MetadataView:
         )
 
     def high_watermark(self, group_id: GroupId) -> Offset:
-        """Return the first offset that consumers cannot see yet, or 0 if this node holds no replica of the group."""
+        """Return the first offset that consumers cannot see yet, or 0 if this node holds no replica of the
+        partition.
+        """
         replica = self.local_partitions.replicas.group(group_id)
         return Offset(0) if replica is None else replica.machine.next_offset
 

@@ -114,8 +114,8 @@ class MirrorService:
     async def report(
         self, request: mirrors_pb2.ReportSourceRequest, context: CallContext
     ) -> mirrors_pb2.ReportSourceResponse:
-        """Apply a mirror's progress report: move the partition's queue groups to the offsets that they have reached in
-        the source cluster, and record the source partition's end offset.
+        """Apply a mirror's progress report: move the partition's work queues (queue groups) to the offsets that they
+        have reached in the source cluster, and record the source partition's end offset.
 
         A seek is submitted in the same step that checks the fence. It therefore precedes everything that workers do
         after a promotion.

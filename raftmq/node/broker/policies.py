@@ -1,4 +1,6 @@
-"""The methods that set, delete and list policies."""
+"""The methods that set, delete and list policies, which apply settings to the queues and exchanges whose names match a
+pattern.
+"""
 
 from __future__ import annotations
 

@@ -282,8 +282,8 @@ def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainReco
     """Return the records of a produce request if they can be batched with other requests into one log entry, and None
     otherwise.
 
-    Only plain records without special options qualify. If a depth limit of the partition or a queue group applies, each
-    request must be admitted separately.
+    Only plain records without special options qualify. If a backlog limit of the partition or a queue group applies,
+    each request must be admitted separately.
     """
     if not request.records or request.message_id or request.HasField("expected_offset"):
         return None

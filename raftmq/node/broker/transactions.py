@@ -101,7 +101,7 @@ class TransactionService:
                 )
             if len(request.groups) > GROUPS_MAX:
                 raise InvalidArgument(
-                    f"at most {GROUPS_MAX} groups are allowed, but got {len(request.groups)}", field="groups"
+                    f"at most {GROUPS_MAX} consumer groups are allowed, but got {len(request.groups)}", field="groups"
                 )
         return Target(self.coordinator_of(request.transaction.id), LIMIT_MS)
 

@@ -1,4 +1,5 @@
-"""Drives balance operations, which even out the replicas across nodes. This runs on the controller leader.
+"""Rebalances the cluster, by moving replicas until they are spread evenly across the nodes. This runs on the controller
+leader.
 
     measure nodes ──> plan ──> moves, a few at a time ──> measure and plan again ──nothing to move──> preferred leaders
 
@@ -52,14 +53,14 @@ class Balancer:
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
-        """Set or replace the plan of replica moves that a running balance operation carries out."""
+        """Set or replace the plan of replica moves that a running cluster rebalance carries out."""
         known = self._courses.get(operation)
         resumes = self._clock.tick() if known is None else known.resumes
         self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
-        """Drop the plan of a finished balance operation. Without `operation`, drop all plans, for example after this
-        node has lost the controller leadership.
+        """Discard the planned replica moves of the finished rebalance `operation`. Without `operation`, discard those
+        of all rebalances, for example after this node has lost the controller leadership.
         """
         if operation is None:
             self._courses.clear()
@@ -67,7 +68,7 @@ class Balancer:
             self._courses.pop(operation, None)
 
     def left(self, image: MetadataImage, operation: OperationRecord) -> int:
-        """Return how many replica moves the balance operation has left, as far as this node knows."""
+        """Return how many replica moves a cluster rebalance has left, as far as this node knows."""
         course = self._courses.get(operation.id)
         return operation.moves if course is None else min(operation.moves, len(_due(image, course.plan)))
 
@@ -97,7 +98,7 @@ class Balancer:
             course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
 
     async def look_again(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """Recompute the balance plan when no move is in progress and none could start.
+        """Recompute which replicas a cluster rebalance must move, when no move is in progress and none could start.
 
         Return what the balance is waiting for, or "" if the cluster is balanced.
         """

@@ -1,8 +1,9 @@
-"""Periodic cluster maintenance. Every node registers itself, and the controller leader also fences nodes, balances
-leaders and truncates the metadata log.
+"""Periodic cluster maintenance. Every node registers itself, and the controller leader also marks unresponsive nodes as
+down (fences them), balances leaders and truncates the metadata log.
 
 **Sessions.** A node holds a session while its frames arrive. A fenced node gets no new replicas and no leadership
-transfers. Fencing never stops a group that has its quorum, so fencing a node by mistake costs balance, but never data.
+transfers. Fencing never stops a Raft group that has its quorum, so fencing a node by mistake costs balance, but never
+data.
 
 **The cluster version** rises at once in a new cluster. Once it has risen, no node can be downgraded to a release that
 does not support it. So after an upgrade the version is held for ``timeouts.downgrade_window_ms`` after the last node
@@ -265,7 +266,7 @@ def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRe
 
 
 class MetadataGroup:
-    """Changes the membership of the metadata group, on that group's leader.
+    """Changes the membership of the metadata Raft group, on that group's leader.
 
     `is_silent` returns whether a member has been silent for a whole session timeout.
     """

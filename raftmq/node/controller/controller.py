@@ -1,6 +1,7 @@
 """One node's access to the cluster metadata.
 
-Every node reads its own copy (the image), and only the leader of the metadata Raft group makes changes (decisions).
+Every node reads its own copy (the metadata image), and only the leader of the metadata Raft group makes changes
+(decisions).
 
 A decision is a pure function from the image to events. The events are appended to group 0 in one entry, and only
 replaying them changes the image, in the same way on every node. ``proposal_batching`` ensures that each decision sees
@@ -70,7 +71,9 @@ ELECTION_ROUNDS = 3
 
 
 class Controller:
-    """Reads the cluster metadata, makes decisions while this node leads, and sends requests to the leader otherwise."""
+    """Reads the cluster metadata, and changes it: directly while this node is the controller leader, and otherwise by
+    sending requests to that leader.
+    """
 
     def __init__(
         self, config: ClusterConfig, cluster_id: str, local_partitions: LocalPartitions, forward: Forward
@@ -117,7 +120,7 @@ class Controller:
 
     @property
     def image(self) -> MetadataImage:
-        """The metadata as of the last entry applied on this node; the empty image before the first entry."""
+        """The metadata as of the last entry applied on this node; an empty metadata image before the first entry."""
         replica = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         return replica.machine.image if replica is not None and isinstance(replica.machine, MetadataMachine) else _EMPTY
 
@@ -147,7 +150,7 @@ class Controller:
         return self._local_partitions.replicas.me.node
 
     def controller(self) -> tuple[NodeId, Term] | None:
-        """Return the leader of the metadata group, as far as this node knows."""
+        """Return the leader of the metadata Raft group, as far as this node knows."""
         return self._local_partitions.leader_of(CONTROLLER_GROUP)
 
     def node_silence_ms(self, node: NodeId) -> int:
@@ -409,8 +412,9 @@ class Controller:
             await self.decide(lambda image: require_seals(image, secret, now_ms), timeout_ms)
 
     async def ensure_secret(self, timeout_ms: int) -> None:
-        """Create the cluster's secret if there is none, and wait until this node knows it. Raises NoLeader,
-        ClusterTooOld or DeadlineExceeded."""
+        """Create the cluster-wide secret key if there is none, and wait until this node knows it. Raises NoLeader,
+        ClusterTooOld or DeadlineExceeded.
+        """
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if not self.image.users.secret:
@@ -439,7 +443,9 @@ class Controller:
     # -- liveness ----------------------------------------------------------------------------------------------------
 
     async def fence(self, fence: list[NodeId], unfence: list[NodeId], timeout_ms: int) -> None:
-        """Record in the metadata which nodes' sessions have lapsed, and which have come back."""
+        """Record in the metadata which nodes are down because their heartbeats have stopped (`fence`), and which are up
+        again (`unfence`).
+        """
 
         def decided(image: MetadataImage) -> list[Event]:
             return [

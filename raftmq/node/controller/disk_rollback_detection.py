@@ -136,7 +136,9 @@ class EpochsRow:
 
     @classmethod
     def decode(cls, row: bytes | None) -> EpochsRow:
-        """Decode the row, which is None if the disk has none yet. Raises StorageError."""
+        """Decode the persisted rollback-detection state. `row` is None if the disk has none yet. Raises
+        StorageError.
+        """
         try:
             message = storage_pb2.EpochsRow.FromString(row or b"")
         except DecodeError as error:
@@ -162,7 +164,7 @@ class DiskEpochs:
         deliver: Callable[[PeerInfo, Frame], None],
         entropy: Callable[[int], bytes],
     ) -> None:
-        """Load the stored epochs. Raises StorageError."""
+        """Load the stored rollback-detection markers (epochs). Raises StorageError."""
         self._me = me
         self._boot = store.identity.boot_count
         self._row = EpochsRow.decode(store.node_value(EPOCHS_KEY))
@@ -275,8 +277,8 @@ class DiskEpochs:
         return None if confirmed is None else confirmed.boot_count
 
     async def _lose(self, reason: str) -> None:
-        """Handle a detected disk rollback: drop all frames from other nodes, and store the reason for the
-        next start.
+        """Handle a detected disk rollback: drop all Raft messages from other nodes, and store the reason for the next
+        start.
         """
         if self.is_lost:
             return
@@ -375,7 +377,8 @@ async def regain(
     """Prepare a node whose disk was restored from an older copy to rejoin the cluster, by raising its Raft term and
     boot count above any values that it may have used and forgotten.
 
-    The store is durably marked as suspect, and the caller must reopen it afterwards.
+    The RocksDB store is durably marked as one that may have lost data (suspect), and the caller must reopen it
+    afterwards.
 
     This waits for all other nodes. `waiting` is called with the reason for the wait whenever the reason changes.
     """

@@ -40,7 +40,9 @@ def batch_size(policies: RankedPolicies) -> int:
 
 
 class PolicyRollout:
-    """Compiles the patterns on every node, and updates queues and exchanges while this node leads the controller."""
+    """Compiles the policies' name patterns on every node, and applies their settings to the matching queues and
+    exchanges while this node leads the controller.
+    """
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
@@ -51,7 +53,7 @@ class PolicyRollout:
         self._progress = asyncio.Event()
 
     async def run(self) -> None:
-        """Follow the metadata until cancelled."""
+        """Watch the metadata for policy changes and apply them, until cancelled."""
         while True:
             policies = self._controller.image.ranked_policies
             if policies is not self._compiled:

@@ -1,4 +1,4 @@
-"""Creates, changes and deletes queue groups.
+"""Creates, changes and deletes work queues (queue groups).
 
 The controller leader commits changes, and each node reads its local metadata.
 """
@@ -25,8 +25,8 @@ ENSURE_QUEUE_GROUP = "raftmq.controller/EnsureQueueGroup"
 
 
 class QueueGroups:
-    """Reads and changes the queue groups in the cluster metadata. ``set`` and ``delete`` work only on the controller
-    leader, and ``ensure`` works on any node.
+    """Reads and changes the work queues (queue groups) in the cluster metadata. ``set`` and ``delete`` work only on the
+    controller leader, and ``ensure`` works on any node.
     """
 
     def __init__(self, controller: Controller) -> None:
@@ -65,7 +65,8 @@ class QueueGroups:
         await self._controller.decide(lambda image: queue_groups.delete_group(image, topic, name), timeout_ms)
 
     async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
-        """Return the group, created with default settings if it does not exist. Returns once this node knows the group.
+        """Return a queue group, created with default settings if it does not exist. Returns once this node knows the
+        group.
 
         Raises InvalidArgument, UnknownTopic, NoLeader, DeadlineExceeded.
         """
@@ -82,7 +83,7 @@ class QueueGroups:
                     await self._controller.change()
         except TimeoutError:
             raise DeadlineExceeded(
-                f"group {name} was created, but this node has not received it yet", outcome=Outcome.NOT_APPLIED
+                f"queue group {name} was created, but this node has not received it yet", outcome=Outcome.NOT_APPLIED
             ) from None
         return found
 
@@ -101,6 +102,6 @@ def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     found = None if topic is None else find(image, topic.topic_id, request.name)
     if found is None:
         raise UnknownQueueGroup(
-            f"group {request.name} was saved, but another request deleted it immediately", outcome=Outcome.APPLIED
+            f"queue group {request.name} was saved, but another request deleted it immediately", outcome=Outcome.APPLIED
         )
     return found

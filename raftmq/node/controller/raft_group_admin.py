@@ -19,7 +19,9 @@ CHANGE_GROUP = "raftmq.controller/ChangeGroup"
 
 
 class RaftGroupAdmin:
-    """Sends membership requests to group leaders, and handles those for groups led here. Methods raise RaftmqError."""
+    """Sends membership requests to the leaders of Raft groups, and handles those for the groups that this node leads.
+    Methods raise RaftmqError.
+    """
 
     def __init__(self, local_partitions: LocalPartitions, forward: Forward, clock: Clock) -> None:
         self._local_partitions = local_partitions
@@ -36,7 +38,7 @@ class RaftGroupAdmin:
         return _from_proto(peer_pb2.InspectGroupResponse.FromString(answer))
 
     async def change(self, group_id: GroupId, expected: LogIndex, target: Membership, timeout_ms: int) -> None:
-        """Propose the membership `target`, provided that the group's current configuration is still log entry
+        """Propose the membership `target`, provided that the Raft group's current configuration is still log entry
         `expected`.
         """
         request = peer_pb2.ChangeGroupRequest(

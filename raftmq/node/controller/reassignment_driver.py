@@ -1,9 +1,10 @@
-"""Runs cluster operations (``metadata.cluster_operations``) on the controller leader, by moving replicas step by step.
+"""Runs cluster operations, such as adding or draining a node, on the controller leader by moving replicas step by step.
+Their state is in ``metadata.cluster_operations``.
 
     learner added ──> caught up ──> joint consensus ──> new configuration alone ──> done
 
-Before each step, the driver asks the group's leader how far the previous step has come, because another node may have
-driven it.
+Before each step, the driver asks the Raft group's leader how far the previous step has come, because another node may
+have driven it.
 
 The same steps restore the votes of replicas whose partitions were recovered without a majority. ``repair-node``
 replaces the disks that a recovery abandoned. It fills their places in each replica set (*vacant seats*) with ordinary
@@ -166,18 +167,18 @@ class Operations:
         return self._controller.image.operations[operation]
 
     def get(self, operation: int) -> OperationRecord:
-        """Return the operation with this id. Raises UnknownOperation."""
+        """Return the cluster operation (such as a node drain) with this id. Raises UnknownOperation."""
         known = self._controller.image.operations.get(operation)
         if known is None:
-            raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+            raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
         return known
 
     def waits(self, operation: OperationRecord) -> str:
-        """Return what a running operation was last seen waiting for, or why a finished operation ended."""
+        """Return what a running cluster operation was last seen waiting for, or why a finished operation ended."""
         return operation.reason if operation.is_over else self._waits.get(operation.id, "it has not started yet")
 
     def moves_left(self, operation: OperationRecord) -> int:
-        """Return how many replicas an operation has yet to move."""
+        """Return how many replicas a cluster operation, such as a node drain, has yet to move."""
         image = self._controller.image
         if operation.is_over:
             return 0
@@ -464,8 +465,8 @@ class Step:
 
 
 def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
-    """Return the next Raft membership change that leads to a group with exactly the voters `wanted` and no learners, or
-    what to wait for first.
+    """Return the next Raft membership change that leads to a configuration with exactly the voters `wanted` and no
+    learners, or what to wait for first.
     """
     if not found.is_settled:
         return Step(waits="a change of the group's membership is being committed")
@@ -500,8 +501,9 @@ AT_ONCE = 10
 
 
 class VoterRestorer:
-    """Promotes the surviving replicas of recovered partitions back to voters. Every node has an instance, which acts
-    while the node leads the controller."""
+    """Promotes the surviving replicas of a partition back to voters after a quorum recovery. Every node has an
+    instance, which acts while the node leads the controller.
+    """
 
     def __init__(self, controller: Controller, local_partitions: LocalPartitions, groups: RaftGroupAdmin) -> None:
         self._controller = controller

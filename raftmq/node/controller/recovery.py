@@ -111,7 +111,7 @@ def make_plan(
     assigned: Mapping[GroupId, Sequence[ReplicaId]],
     terms: Mapping[GroupId, Term],
 ) -> QuorumRecoveryPlan:
-    """Plan the recovery of all groups that have lost their majority.
+    """Plan the recovery of all Raft groups that have lost their majority.
 
     `nodes` are the surviving nodes with their disks, and `held` has all replicas on these disks. `assigned` has the
     disks that should hold each partition, and `terms` the last known term in which each partition had a leader.
@@ -315,8 +315,8 @@ class Recovery:
             plan, survey = await self.plan()
             if plan.id != plan_id:
                 raise PreconditionFailed(
-                    "this plan is out of date: nodes have returned or failed since, or it was already applied. Run "
-                    "'raftmq cluster recover' for a new one",
+                    "the recovery plan is out of date: nodes have returned or failed since, or it was already applied. "
+                    "Run 'raftmq cluster recover' for a new one",
                     field="plan_id",
                 )
             _log.warning("recovering without a majority", given_up=[str(disk) for disk in plan.given_up])
@@ -432,7 +432,8 @@ class Recovery:
     # -- disks that come back ----------------------------------------------------------------------------------------
 
     def refuses(self, peer: PeerInfo) -> bool:
-        """Return whether `peer` uses a disk that a recovery abandoned, in which case its frames are dropped.
+        """Return whether `peer` uses a disk that a quorum recovery declared lost, in which case its Raft messages are
+        dropped.
 
         This node notifies that peer, at most once a second.
         """

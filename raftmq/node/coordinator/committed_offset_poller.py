@@ -69,7 +69,9 @@ class _Answer:
 
 
 class GroupPositions:
-    """Polls the coordinators for committed offsets (``run``), and responds to such polls (``handle``)."""
+    """Polls the consumer group coordinators for committed offsets (``run``), and responds to such polls
+    (``handle``).
+    """
 
     def __init__(
         self,

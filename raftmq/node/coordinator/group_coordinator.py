@@ -1,5 +1,5 @@
-"""The consumer group coordinator. It serves members from the applied state, and writes only changes to the log: joins,
-leaves, confirmed revocations, expiries and offset commits.
+"""The consumer group coordinator. It responds to members from its state machine, and writes to the Raft log only for
+changes: joins, leaves, confirmed revocations, expiries and offset commits.
 
     heartbeat ──> session renewed (in memory) ──> anything to write? ── no ──> respond from the applied state
                                                       └─ yes ──> Proposals ──> log ──> applied ──> respond
@@ -76,7 +76,8 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 
 class Coordinator:
-    """Coordinates the consumer groups whose internal partition this node leads. Each node has one instance.
+    """Coordinates the consumer groups that are stored in the internal topic's partitions that this node leads. Each
+    node has one instance.
 
     `image` returns this node's metadata, and `is_current` whether that is up to date. `offsets_retention_ms` is how
     long an empty group is kept; 0 means forever.
@@ -127,7 +128,7 @@ class Coordinator:
         """Return a consumer group. Raises NotLeader, NoLeader or UnknownGroup."""
         group = self.machine(at).groups.get(name)
         if group is None:
-            raise UnknownGroup(f"there is no group {name}", field="group")
+            raise UnknownGroup(f"there is no consumer group {name}", field="group")
         return group
 
     def led_groups(self) -> list[ConsumerGroup]:
@@ -155,7 +156,8 @@ class Coordinator:
     async def heartbeat(
         self, at: GroupId, name: str, heartbeat: MemberHeartbeat, wait_ms: int, timeout_ms: int
     ) -> HeartbeatResult:
-        """Apply a member's heartbeat, and respond as soon as its assignment differs from what it owns.
+        """Apply a member's heartbeat, and respond as soon as its assignment differs from the partitions that it reports
+        owning.
 
         The wait ends after `wait_ms` or a third of the member's session, whichever is less, because a waiting member
         sends no heartbeats. Raises UnknownMember, FencedMember, StaleMember, PreconditionFailed, NotReady while the
@@ -197,7 +199,8 @@ class Coordinator:
         assert group is not None
         if heartbeat.epoch > group.epoch:
             raise StaleMember(
-                f"member epoch {heartbeat.epoch} is higher than the current epoch of group {name}", field="member_epoch"
+                f"member epoch {heartbeat.epoch} is higher than the current epoch of consumer group {name}",
+                field="member_epoch",
             )
         if member.topics and tuple(sorted(set(member.topics))) != known.topics:
             return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
@@ -219,7 +222,7 @@ class Coordinator:
     def _member(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Member:
         group = self.machine(at).groups.get(name)
         if group is None:
-            raise UnknownMember(f"group {name} has no members", field="member_id")
+            raise UnknownMember(f"consumer group {name} has no members", field="member_id")
         return group.member(heartbeat.member.member_id, heartbeat.member.instance_id)
 
     def _result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
@@ -310,8 +313,8 @@ class Coordinator:
                 task.cancel()
 
     def look(self) -> None:
-        """Run periodic maintenance: expire members, apply topic changes, and wake callers whose group has a new
-        coordinator.
+        """Run periodic maintenance: expire members, apply topic changes, and wake callers whose consumer group has a
+        new coordinator.
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
@@ -444,7 +447,9 @@ class Coordinator:
 
 
 def _is_newer(known: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
-    """Return whether a group knows a newer topic than `image`, or more partitions of it. Topics never shrink."""
+    """Return whether a consumer group's copy of a topic's metadata (`known`) is newer than this node's (`image`): it
+    has a later topic id, or more partitions. Topics never shrink.
+    """
     if topic is not None and topic.topic_id == known.topic_id:
         return known.partitions > len(topic.partitions)
     return not image.has_heard_of(known.topic_id)

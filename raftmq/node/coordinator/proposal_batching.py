@@ -55,7 +55,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         """
         group = self._local_partitions.replicas.group(at)
         if group is None or not group.is_leader:
-            raise NotLeader("this node does not coordinate the group")
+            raise NotLeader("this node is not the coordinator of this consumer group or transactional id")
         if not group.can_serve():
             raise NoLeader("the coordinator was just elected and is not ready yet: try again")
         return group

@@ -72,7 +72,9 @@ class Sessions:
         return 0 if session is None else now - session.heard
 
     def lapsed(self, now: Tick) -> list[tuple[str, str, str]]:
-        """Return (group, member, reason) for each member to expire. A member is listed until ``decided`` is called."""
+        """Return (consumer group, member id, reason) for each member to expire. A member is listed until ``decided`` is
+        called.
+        """
         applied = self._machine.applied_index
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
             return []

@@ -63,7 +63,8 @@ class _EndNotification:
 
 
 class TransactionCoordinator:
-    """Coordinates the transactional ids whose internal partition this node leads. Each node has one instance.
+    """Coordinates the transactional ids that are stored in the internal topic's partitions that this node leads. Each
+    node has one instance.
 
     Every call may raise NotLeader or NoLeader, and DeadlineExceeded or LeadershipLost with an unknown outcome.
     """
@@ -158,7 +159,8 @@ class TransactionCoordinator:
         expect_user(known, *producer)
         if not _has(known, producer, partitions, groups):
             raise NotReady(
-                "the partition or group is not in an open transaction: it was never added, or the transaction ended",
+                "the partition or consumer group is not in an open transaction: it was never added, or the "
+                "transaction ended",
                 field="transaction",
             )
 

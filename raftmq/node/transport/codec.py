@@ -68,7 +68,7 @@ class MalformedFrame(ValueError):
 
 
 class Lane(IntEnum):
-    """The priority class of a part of a frame in the send queue, listed in order of priority."""
+    """The priority classes of Raft messages in a peer's send queue, from highest to lowest."""
 
     HEARTBEAT = 0
     """In this lane and the next only the newest piece is sent, because it supersedes the earlier ones."""
@@ -82,15 +82,18 @@ class Lane(IntEnum):
 
 @frozen
 class Piece:
-    """A serialised part of a frame. Pieces that are sent together are concatenated, and form one frame again."""
+    """A serialised part of a frame (a batch of Raft messages). Pieces that are sent together are concatenated, and form
+    one frame again.
+    """
 
     data: bytes
     lane: Lane
 
 
 def encode_frame(frame: Frame) -> list[Piece]:
-    """Encode `frame` as separately queued parts: one for every ``AppendEntries``, and at most one for each other
-    priority class."""
+    """Encode a batch of Raft messages (`frame`) as separately queued parts: one for every ``AppendEntries``, and at
+    most one for each other priority class.
+    """
     pieces: list[Piece] = []
     if frame.heartbeat is not None:
         beat = peer_pb2.Frame()
@@ -243,14 +246,14 @@ def _fill_timeout_now(message: TimeoutNow, to: peer_pb2.TimeoutNow) -> None:
 
 @frozen
 class Decoded:
-    """The valid part of a frame, and the faults found in the rest."""
+    """The result of decoding a batch of Raft messages (frame): its valid part, and the errors found in the rest."""
 
     frame: Frame
     faults: tuple[str, ...] = ()
 
 
 def parse_frame(data: bytes) -> peer_pb2.Frame:
-    """Parse bytes from a stream. Raises MalformedFrame if they are not a frame."""
+    """Parse bytes from a stream. Raises MalformedFrame if they are not a protobuf ``Frame``."""
     try:
         return peer_pb2.Frame.FromString(data)
     except DecodeError as error:
@@ -258,7 +261,9 @@ def parse_frame(data: bytes) -> peer_pb2.Frame:
 
 
 def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) -> Decoded:
-    """Decode and validate a frame that `target` received on a stream opened by `source`. This never raises."""
+    """Decode and validate a batch of Raft messages (frame) that `target` received on a stream opened by `source`. This
+    never raises.
+    """
     faults: list[str] = []
     heartbeat = ack = None
     if message.HasField("heartbeat"):
@@ -354,7 +359,8 @@ def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
 def _decode_terms(wire: peer_pb2.LedSet) -> dict[GroupId, Term]:
     if len(wire.groups) != len(wire.terms):
         raise MalformedFrame(
-            f"a heartbeat needs one term per group, but lists {len(wire.groups)} groups with {len(wire.terms)} terms"
+            f"a heartbeat needs one term per Raft group, but lists {len(wire.groups)} groups with "
+            f"{len(wire.terms)} terms"
         )
     terms = dict(zip(wire.groups, wire.terms, strict=True))
     if len(terms) != len(wire.groups):

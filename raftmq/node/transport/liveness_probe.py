@@ -33,7 +33,7 @@ async def probe(
     host: str, port: int, timeout_s: float, *, is_proxied: bool = False, is_plain_text: bool = False
 ) -> ProbeResult:
     """Connect to a gRPC server and wait for its first byte, at most `timeout_s` in all. `is_proxied` and
-    `is_plain_text` describe the stream that has ended.
+    `is_plain_text` describe the peer connection whose loss prompted this liveness probe.
 
     A name with several addresses is gone when all of them are.
     """

@@ -1,4 +1,5 @@
-"""One outgoing stream to a peer: it is dialled, sends a hello and then frames, and is redialled when it ends.
+"""One outgoing stream to a peer: it connects, sends a handshake (hello) and then batches of Raft messages (frames), and
+reconnects when it ends.
 
     pause --> dial --> hello --> accepted --> pump ... ended --> probe --> pause
       ^                  |       on_peer_up                      on_peer_lost if proven
@@ -90,8 +91,9 @@ class Route:
 
 @dataclass(slots=True)
 class LinkStats:
-    """Counters of one outgoing stream to a peer since it was created. ``frames`` counts queued frames, and ``messages``
-    counts sent messages, each of which may hold several frames."""
+    """Counters of one outgoing stream to a peer since it was created. ``frames`` counts queued batches of Raft
+    messages, and ``messages`` counts sent gRPC messages, each of which may hold several batches.
+    """
 
     node: NodeId
     channel: Channel
@@ -108,7 +110,7 @@ class LinkStats:
 
 
 class _StreamCall(OutboundCall):
-    """The gRPC call that carries a stream. `pump` sends the queued frames."""
+    """The gRPC call that carries a stream to a peer. `pump` is a callback that sends the queued Raft messages."""
 
     def __init__(self, connection: OutboundConnection, pump: Callable[[], None]) -> None:
         super().__init__(connection, SEND, headers.pack([(KEEPALIVE_METADATA, "1")]))
@@ -148,7 +150,7 @@ class _StreamCall(OutboundCall):
 
 
 class PeerLink:
-    """Keeps one stream to one peer open and sends frames on it, until it is closed.
+    """Keeps one stream to one peer open and sends batches of Raft messages (frames) on it, until it is closed.
 
     Frames are queued only while the stream is accepted: frames kept for a peer that is down would be stale.
     """

@@ -27,14 +27,16 @@ to keep a link busy. On a slow link, a longer backlog would delay every group's 
 
 @frozen
 class OutboxLimits:
-    """The bounds of one stream's send queue. A frame that does not fit is dropped, and the stream is reset."""
+    """The bounds of one stream's send queue. A batch of Raft messages that does not fit is dropped, and the stream is
+    reset.
+    """
 
     max_pieces: int = 8_192
     max_bytes: int = 16 * 1024 * 1024
 
 
 class SendQueue:
-    """A bounded queue of encoded frame parts, which are combined into messages of about ``MESSAGE_BYTES``.
+    """A bounded queue of encoded Raft messages, which are combined into gRPC messages of about ``MESSAGE_BYTES``.
 
     Invariant: ``pieces`` and ``bytes`` are what all lanes hold together. A frame that finds the queue empty always
     fits, so that any frame can be sent eventually.
@@ -58,7 +60,7 @@ class SendQueue:
         return held == 0 or (held < limits.max_bytes // ROOM[channel] and self.pieces < limits.max_pieces // 2)
 
     def offer(self, pieces: Sequence[Piece]) -> bool:
-        """Queue all pieces of one frame, or none of them and return False.
+        """Queue all encoded parts (`pieces`) of one batch of Raft messages, or none of them and return False.
 
         A frame without data is checked against the control lane only. It overtakes the data anyway, and otherwise a
         response would reset the stream, with its whole backlog, whenever one large frame had been admitted. Heartbeats
@@ -88,7 +90,9 @@ class SendQueue:
             self._newest[piece.lane] = piece.data
 
     def take(self) -> bytes | None:
-        """Remove and return the next message, made of as many pieces as fit, or None if the queue is empty."""
+        """Remove and return the next gRPC message, made of as many queued parts as fit, or None if the queue
+        is empty.
+        """
         taken = [self._newest[lane] for lane in sorted(self._newest)]
         self._newest.clear()
         size = sum(map(len, taken))

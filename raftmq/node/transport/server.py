@@ -1,4 +1,5 @@
-"""The peer listener, which serves frame streams, forwarded calls, snapshot fetches and Identify for other nodes.
+"""The peer listener, which serves streams of Raft messages, forwarded calls, snapshot fetches and Identify for other
+nodes.
 
 A stream begins with a hello. It is rejected if it cannot be meant for this process: it is for another cluster, node or
 protocol version, or comes from an earlier boot of the sender. Of two streams for the same node and channel the newer
@@ -234,7 +235,7 @@ class PeerServer:
     def _read_hello(self, first: bytes, connection: InboundConnection) -> tuple[PeerInfo, Channel]:
         message = parse_frame(first)
         if not message.HasField("hello"):
-            raise HelloRefused("a peer stream must begin with a hello message")
+            raise HelloRefused("a peer stream must begin with a hello message (the handshake)")
         hello = message.hello
         sender = getattr(hello, "from")  # `from` is a Python keyword
         peer = PeerInfo(node_id(sender.node), StoreId(sender.store), BootCount(hello.boot_count))
@@ -265,7 +266,7 @@ class PeerServer:
             )
         if peer.boot < newest:
             raise HelloRefused(
-                f"boot count {peer.boot} of node {peer.node} is stale: the node has already connected with "
+                f"boot count {peer.boot} of node {peer.node} is stale: the node has since restarted and connected with "
                 f"boot count {newest}"
             )
 

@@ -68,7 +68,9 @@ def requested(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
     is out of range.
     """
     if wire.group > NUMBER_MAX or wire.from_index > NUMBER_MAX:
-        raise MalformedFrame(f"group {wire.group} or index {wire.from_index} exceeds the maximum of {NUMBER_MAX}")
+        raise MalformedFrame(
+            f"Raft group id {wire.group} or log index {wire.from_index} exceeds the maximum of {NUMBER_MAX}"
+        )
     return GroupId(wire.group), LogIndex(wire.from_index)
 
 

@@ -11,7 +11,9 @@ from raftmq.core.raft.membership import majority
 
 
 class CutOff(Exception):
-    """This node could not reach a majority. The message says why, and what to do."""
+    """Raised at start-up if this node's TLS settings would keep it from reaching a majority of the nodes. The message
+    says why, and what to do.
+    """
 
 
 async def check_encryption(config: NodeConfig) -> None:

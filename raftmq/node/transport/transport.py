@@ -35,7 +35,8 @@ class _Peer:
 
 
 class GrpcTransport:
-    """Sends frames and calls to the other nodes of a cluster. It runs on one event loop, and no method is thread-safe.
+    """Sends Raft messages and RPCs to the other nodes of a cluster. It runs on one event loop, and no method is
+    thread-safe.
 
     `rng` adds jitter to redials, so that nodes that lost the same peer do not reconnect in step.
     """
@@ -114,7 +115,9 @@ class GrpcTransport:
     # -- peers -----------------------------------------------------------------------------------------------------
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None:
-        """Keep links to exactly these nodes (this node itself is left out). A changed address means new links."""
+        """Keep outgoing streams to exactly these nodes, except this node itself. A changed address causes a
+        reconnect.
+        """
         wanted = {node: address for node, address in sorted(peers.items()) if node != self._identity.node}
         for node, peer in list(self._peers.items()):
             if wanted.get(node) != peer.address:
@@ -125,7 +128,9 @@ class GrpcTransport:
                 self._peers[node] = self._make_peer(node, address)
 
     def redial_now(self, node: NodeId) -> None:
-        """Skip the back-off of the links to `node`, which is known to be up because it has just dialled this node."""
+        """Skip the back-off of the outgoing streams to `node`, which is known to be up because it has just dialled this
+        node.
+        """
         peer = self._peers.get(node)
         if peer is not None:
             for link in peer.links.values():
@@ -138,12 +143,12 @@ class GrpcTransport:
 
     @property
     def stats(self) -> tuple[LinkStats, ...]:
-        """Counters of every link, by node and channel."""
+        """Counters of every outgoing stream, by node and channel."""
         return tuple(link.stats for _, peer in sorted(self._peers.items()) for link in peer.links.values())
 
     @property
     def dropped_unknown(self) -> int:
-        """Number of frames that were dropped because their target is not a peer."""
+        """Number of Raft message batches (frames) that were dropped because their target is not a peer."""
         return self._dropped_unknown
 
     async def close(self) -> None:

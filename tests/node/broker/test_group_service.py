@@ -83,7 +83,7 @@ async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_othe
     offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
     await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
     left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))
-    assert "members of group g read topic orders" in str(await rejection(node.groups.DeleteOffsets(left)))
+    assert "members of consumer group g read topic orders" in str(await rejection(node.groups.DeleteOffsets(left)))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
     await node.groups.CommitOffsets(commit(offsets[1]))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=[SINGLE.name]))

@@ -44,7 +44,7 @@ class ConsumerState:
 
 
 class Source(NamedTuple):
-    """The topic and group that a request consumes from.
+    """The topic, and the consumer group or work queue (queue group), that a request consumes from.
 
     `worker` is set only for a queue. `partition` is None if the request accepts any partition.
     """
@@ -123,8 +123,8 @@ class ClientActivity:
         return source
 
     def end(self, source: Source | None) -> None:
-        """Record that a request which consumes from the topic and group `source` has finished. Stop tracking that
-        source if it has no other request in flight and has never had a successful response.
+        """Record that a request which consumes from the topic or queue `source` has finished. Stop tracking that source
+        if it has no other request in flight and has never had a successful response.
         """
         if source is not None:
             use = self._sources[source]
@@ -171,7 +171,9 @@ class ClientActivity:
         return bool(self._sources)
 
     def consumers(self) -> Iterator[ConsumerState]:
-        """Yield one consumer for each topic, group and worker, including idle workers."""
+        """Yield one consumer for each combination of topic, consumer group or work queue, and worker, including idle
+        workers.
+        """
         now = self.now()
         found: dict[tuple[str, str, str | None], ConsumerState] = {}
         for (topic, group, worker, partition), use in self._sources.items():

@@ -19,7 +19,9 @@ GRPC_CONNECTIONS_MAX = 20_000
 
 
 class ClientConnection(Protocol):
-    """The interface that a client connection of any protocol front end must provide in order to be listed."""
+    """The interface that a client connection of any listener (such as Kafka or AMQP) must provide in order to be
+    listed.
+    """
 
     @property
     def activity(self) -> ClientActivity: ...
@@ -50,14 +52,16 @@ class GrpcActivity(ClientActivity):
 
 
 class ConnectionTable:
-    """Iterates over the activity of all connections: those of gRPC, and those in the front ends' registries."""
+    """Iterates over the activity of all connections: those of gRPC, and those in the registries of the other protocols'
+    listeners.
+    """
 
     def __init__(self) -> None:
         self._registries: list[Iterable[ClientConnection]] = []
         self._grpc: dict[str, GrpcActivity] = {}
 
     def include(self, registry: Iterable[ClientConnection]) -> None:
-        """Add the open connections of a front end. `registry` is iterated again for each listing."""
+        """Add the open connections of another protocol's listener. `registry` is iterated again for each listing."""
         self._registries.append(registry)
 
     def __iter__(self) -> Iterator[ClientActivity]:

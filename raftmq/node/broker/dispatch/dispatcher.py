@@ -255,7 +255,7 @@ class CallDispatcher:
             raise
 
     def _leaderless(self, group: GroupId) -> NoLeader:
-        """Return the error that explains why `group` has no leader, as far as this node can tell."""
+        """Return the error that explains why the Raft group `group` has no leader, as far as this node can tell."""
         held, found = self._local_partitions.replicas.group(group), self._controller.image.partition(group)
         voters = () if found is None else found[1].replicas
         voters = voters if held is None else tuple(held.voters())
@@ -324,8 +324,8 @@ class CallDispatcher:
         return None if target is None else target(request)
 
     async def target(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Authorize `request` and return where to route it. Unlike ``find``, wait briefly for an unknown topic or
-        group, which another node may have just created.
+        """Authorize `request` and return where to route it. Wait briefly for an unknown topic, consumer group or queue,
+        which another node may have just created.
         """
         retry: LeaderRetry | None = None
         allowed = False

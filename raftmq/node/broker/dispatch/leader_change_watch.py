@@ -24,7 +24,9 @@ class LeaderWatch:
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
     async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
-        """Await `answer` from the leader of `group`. Raises Unavailable (outcome unknown) if it is replaced."""
+        """Await `answer` from the leader of the Raft group `group`. Raises Unavailable (outcome unknown) if that leader
+        is replaced.
+        """
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = group, self._local_partitions.leader_of(group)

@@ -89,7 +89,9 @@ def _partitions(total: int, internal: int) -> str:
 
 
 def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
-    """Yield alerts for lagging groups. How long they have lagged is unknown: a new group can have old records."""
+    """Yield alerts for lagging consumer groups. How long they have lagged is unknown: a new group can have
+    old records.
+    """
     for group in sorted(groups, key=lambda group: -group.lag_time.ToMilliseconds()):
         lag_ms = group.lag_time.ToMilliseconds()
         if not group.lag or lag_ms < GRACE_PERIOD_MS:

@@ -1,4 +1,4 @@
-"""Finds the topics that receive dead letters, from the settings of the queue groups that send them."""
+"""Finds the topics that receive dead letters, from the settings of the work queues (queue groups) that send them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AMQP_DEFAULT_EXCHANGE = "amq.default"
 
 @frozen
 class DeadLetterSource:
-    """A queue group that sends its dead letters to another topic."""
+    """A work queue (queue group) that sends its dead letters to another topic."""
 
     topic: TopicRecord
     group: QueueGroupRecord
@@ -46,7 +46,7 @@ class DeadLetterQueues:
                 self._sources[destination].append(sources)
 
     def sources(self, topic: str) -> Iterator[DeadLetterSource]:
-        """Yield the queue groups of other topics whose dead letters can arrive in `topic`."""
+        """Yield the work queues (queue groups) of other topics whose dead letters can arrive in `topic`."""
         return (one for shared in self._sources.get(topic, ()) for one in shared if one.topic.name != topic)
 
     def _destinations(self, exchange: str, key: str) -> Iterable[str]:

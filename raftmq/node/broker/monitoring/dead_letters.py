@@ -1,4 +1,5 @@
-"""CountDeadLetters and ListMessages, which count and list a queue group's messages across all its partitions.
+"""CountDeadLetters and ListMessages, which count and list the messages of a work queue (queue group) across all its
+partitions.
 
 Each leader counts from its group's state, without reading a record. Lists read the records of one page, and no others.
 """
@@ -189,8 +190,8 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
 async def _scan_dead_letters(
     leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
 ) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
-    """Scan a queue group's dead letters from the offset `first`, in chunks. For each chunk, yield the group's current
-    state and the dead letters that match the filter `wanted`.
+    """Scan a queue's dead letters from the offset `first`, in chunks. For each chunk, yield the queue's current state
+    and the dead letters that match the filter `wanted`.
     """
     reason = wanted.reason if wanted.HasField("reason") else None
     error, part = wanted.error if wanted.HasField("error") else None, wanted.error_contains

@@ -1,4 +1,5 @@
-"""Diagnostics for the cluster, a partition, a node or an operation: cause, evidence and next steps.
+"""Diagnostics for the cluster, a partition, a node or a cluster operation (such as a node drain): cause, evidence and
+next steps.
 
 These are pure functions. Each reports the most severe cause that applies. A suggested command never deletes,
 acknowledges or skips a committed message, because operators may run it without checking.

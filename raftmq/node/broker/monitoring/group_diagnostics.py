@@ -1,4 +1,6 @@
-"""Diagnostics for consumer groups and queue groups. These are pure functions of their leaders' responses."""
+"""Diagnostics for consumer groups and work queues (queue groups). These are pure functions of their leaders'
+responses.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +82,7 @@ def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
 def _slow_group(
     group: groups_pb2.DescribeConsumerGroupResponse, worst: groups_pb2.GroupPartition, now_ms: int, evidence: list[str]
 ) -> Explanation:
-    """Diagnose a group that has members but is lagging."""
+    """Diagnose a consumer group that has members but is lagging."""
     where = f"{worst.topic}/{worst.partition}"
     reader = next((member for member in group.members if member.member_id == worst.member_id), None)
     who = "an unknown member" if reader is None else f"member {reader.client_id or reader.member_id}"
@@ -102,7 +104,9 @@ def _slow_group(
 
 
 def _next_record(part: groups_pb2.GroupPartition) -> str:
-    """Return a command that prints the group's next record. It joins no group, so it commits nothing."""
+    """Return a command that prints a consumer group's next record. It does not join the group, so it commits
+    nothing.
+    """
     start = part.high_watermark - part.lag if part.HasField("high_watermark") else part.committed_offset
     return f"raftmq consume {part.topic} -p {part.partition} --from {start} --max 1"
 
@@ -121,7 +125,7 @@ def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
 
 
 def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
-    """Return the partitions that have messages which the queue group has not read from the log yet."""
+    """Return the partitions that have messages which the work queue (queue group) has not read from the log yet."""
     found = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
     return found[:PARTITIONS_SHOWN]
 
@@ -135,7 +139,7 @@ def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
 def explain_queue(
     group: queue_pb2.DescribeGroupResponse, sources: Sequence[monitoring_pb2.DeadLetterSource] = (), held_ms: int = 0
 ) -> Explanation:
-    """Diagnose a queue group.
+    """Diagnose a work queue (queue group).
 
     `sources` are the groups that send their dead letters to its topic, and `held_ms` is the age of its oldest
     unacknowledged message.

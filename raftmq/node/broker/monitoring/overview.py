@@ -72,7 +72,7 @@ class ClusterSnapshots:
         return snapshot
 
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
-        """Return a node's response, or the reason why there is none."""
+        """Return a node's DescribeCluster response, or the reason why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
@@ -128,7 +128,7 @@ def notices(snapshot: Snapshot) -> list[str]:
 def node_overviews(
     snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
 ) -> list[monitoring_pb2.NodeOverview]:
-    """Describe the cluster's nodes host by host, followed by those that are not members yet."""
+    """Describe the cluster's nodes, ordered by host, followed by the nodes that are not members yet."""
     by_node = {usage.node_id: usage for usage in usages}
     nodes = [process for host in snapshot.hosts.values() for process in host]
     outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})

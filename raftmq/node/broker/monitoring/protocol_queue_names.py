@@ -18,7 +18,9 @@ def declared_name(topic: TopicRecord) -> str:
 
 
 def queue_name(topic: TopicRecord, group: str) -> str:
-    """Return the name of the AMQP or SQS queue that a queue group stands for, or "" for any other group."""
+    """Return the name of the AMQP or SQS queue that a work queue (queue group) implements, or "" for any
+    other group.
+    """
     if group not in PROTOCOL_GROUPS:
         return ""
     return (declared_name(topic) if group == AMQP else "") or topic.name

@@ -1,4 +1,6 @@
-"""The last hour of each queue group's depth and rates, for the partitions that this node leads."""
+"""The last hour of the backlog and message rates of each work queue (queue group), for the partitions that this node
+leads.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from raftmq.v1 import monitoring_pb2
 
 
 class QueueLevels(NamedTuple):
-    """One sample of a queue group's depth and rates. Each field name is also the name of a time series."""
+    """One sample of a queue's backlog and message rates. Each field name is also the name of a time series."""
 
     ready: float
     unacknowledged: float
@@ -26,7 +28,7 @@ _WIDTH = len(_UNKNOWN)
 
 
 class _Changes:
-    """The samples of one queue group. Only changes are stored, so an idle queue takes almost no memory."""
+    """The samples of one queue. Only changes are stored, so an idle queue takes almost no memory."""
 
     __slots__ = ("intervals", "latest", "values")
 
@@ -53,7 +55,7 @@ class _Changes:
 
 
 class QueueHistory:
-    """The recent samples of each queue group, by id.
+    """The recent samples of each work queue (queue group), by id.
 
     A group is forgotten an hour after this node last led a partition of it.
     """

@@ -1,4 +1,4 @@
-"""Trends of queue groups over time: dead-letter growth, and how long a group has had no workers."""
+"""Trends of work queues (queue groups) over time: dead-letter growth, and how long a queue has had no workers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ Key = tuple[int, int]
 
 @frozen
 class QueueSample:
-    """A sample of one queue group in one partition."""
+    """A sample of one work queue (queue group) in one partition."""
 
     parked: int
     is_idle: bool
     """Whether messages are ready but no worker holds any."""
     done: int
     recent: Sequence[int] = ()
-    """The age, in samples, of each message parked within the last `SAMPLES`. It is needed only without a history."""
+    """The age, in samples, of each message dead-lettered within the last `SAMPLES`. It is needed only without a
+    history."""
 
 
 @dataclass(slots=True)
@@ -35,7 +36,7 @@ class _Past:
 
 
 class QueueTrends:
-    """The recent samples of the queue groups in partitions that this node leads.
+    """The recent samples of the work queues (queue groups) in partitions that this node leads.
 
     A new leader starts from `QueueSample.recent`.
     """
@@ -44,7 +45,7 @@ class QueueTrends:
         self._past: dict[Key, _Past] = {}
 
     def add(self, tick: int, samples: Mapping[Key, QueueSample]) -> None:
-        """Record `samples`, and forget the groups that are not among them."""
+        """Record `samples`, and forget the queues that are not among them."""
         self._past = {key: self._past.get(key) or _Past(sample.done) for key, sample in samples.items()}
         for key, sample in samples.items():
             past = self._past[key]

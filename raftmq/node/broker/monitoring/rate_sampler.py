@@ -1,4 +1,6 @@
-"""Activity statistics for this node's topics, consumer groups and queue groups, sampled every ten seconds."""
+"""Activity statistics for this node's topics, consumer groups and work queues (queue groups), sampled every ten
+seconds.
+"""
 
 from __future__ import annotations
 
@@ -67,13 +69,13 @@ class Rates:
 
 
 class _QueueReading(NamedTuple):
-    """The depth and counters of one queue group in one partition, read for the periodic activity statistics."""
+    """The backlog and counters of one queue in one partition, read for the periodic activity statistics."""
 
     key: tuple[int, int]
     topic: str
     sample: QueueSample
     levels: QueueLevels
-    """The group's depth. The rates are 0."""
+    """The queue's backlog. The rates are 0."""
     acknowledged: int
 
 
@@ -132,7 +134,7 @@ class Activity:
             self.sample()
 
     def sample(self) -> None:
-        """Take one sample. This costs microseconds per active topic, and much less per idle queue group."""
+        """Take one sample. This costs microseconds per active topic, and much less per idle queue."""
         now = self._clock.tick()
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
@@ -169,8 +171,9 @@ class Activity:
         self._connections.sample()
 
     def _read_queues(self) -> list[_QueueReading]:
-        """Return the queue groups in the partitions that this node leads. A partition is read again only if it has
-        applied an entry or the metadata has changed."""
+        """Return the statistics of the work queues (queue groups) in the partitions that this node leads. A partition
+        is read again only if it has applied an entry or the metadata has changed.
+        """
         image = self._controller.image
         before = self._readings if image is self._read_in else {}
         self._readings, self._read_in = {}, image
@@ -225,7 +228,8 @@ class Activity:
     # -- lists -------------------------------------------------------------------------------------------------------
 
     def topics(self, names: Sequence[str] = (), sees: Sees = everything) -> list[monitoring_pb2.TopicActivity]:
-        """Return the topics for which this node leads a partition or coordinates a lagging group.
+        """Return the statistics of the topics for which this node leads a partition or coordinates a lagging consumer
+        group.
 
         `names` restricts the topics unless it is empty, and `sees` filters the groups.
         """
@@ -281,9 +285,7 @@ class Activity:
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
-        """Return each queue group's message counts in the partitions that this node leads, and its consumers on this
-        node.
-        """
+        """Return each queue's message counts in the partitions that this node leads, and its consumers on this node."""
         image, tick = self._controller.image, self._clock.tick()
         found: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
@@ -362,7 +364,9 @@ class Activity:
         return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
-        """Yield each queue group in each partition that this node leads, keyed by (queue group id, Raft group id)."""
+        """Yield each work queue (queue group) in each partition that this node leads, keyed by (queue group id, Raft
+        group id).
+        """
         for replica in self._local_partitions.replicas.groups.values():
             if replica.is_leader:
                 yield from self._queues_of(replica)
@@ -394,7 +398,7 @@ class Activity:
 
 
 def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
-    """Add one node's message counts for a queue group, `part`, to the totals in `row`, which cover other partitions."""
+    """Add one node's message counts for a queue, `part`, to the totals in `row`, which cover other partitions."""
     for column in _SUMMED:
         setattr(row, column, getattr(row, column) + getattr(part, column))
     row.workers.extend(part.workers)
@@ -436,7 +440,7 @@ def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict
 
 
 def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, tuple[str, int, int]]:
-    """Return, by topic, the (group, lag in records, lag in ms) of the group with the oldest unread record."""
+    """Return, by topic, the name, lag in records and lag in ms of the consumer group with the oldest unread record."""
     records: Counter[tuple[str, str]] = Counter()
     ages: dict[tuple[str, str], int] = {}
     for group, topic, _, lag in lags:

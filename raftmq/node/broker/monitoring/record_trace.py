@@ -1,4 +1,4 @@
-"""Traces the history of one record from its partition's log and from the groups that read it.
+"""Traces the history of one record from its partition's log and from the consumer groups and queues that read it.
 
     append ──> the record's entry ──> grants and settlements in later entries ──> current state in each group
 
@@ -191,7 +191,9 @@ def _offsets(row: BatchRow) -> set[int]:
 
 
 def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:
-    """Describe a record's current state in a queue group, or return "" if the group is not in this partition."""
+    """Describe a record's current state in a work queue (queue group), or return "" if the group is not in this
+    partition.
+    """
     group = machine.queues.groups.get(queue)
     if group is None:
         return ""

@@ -313,7 +313,7 @@ class MonitoringService:
     async def _queues(
         self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
     ) -> tuple[list[monitoring_pb2.QueueActivity], list[NodeId]]:
-        """Return the queue groups that match the request, and the nodes that did not respond."""
+        """Return the work queues (queue groups) that match the request, and the nodes that did not respond."""
         wanted, sees = request.name_contains.lower(), self._dispatcher.sees(context.caller)
         image = self._view.controller.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
@@ -343,8 +343,8 @@ class MonitoringService:
         return list(rows.values()), self._all_nodes.missing(parts)
 
     def _dead_letter_sources(self, topic: str, sees: Sees) -> list[monitoring_pb2.DeadLetterSource]:
-        """Return the first few queue groups that send their dead letters to `topic`, among those that the caller may
-        see.
+        """Return the first few work queues (queue groups) that send their dead letters to `topic`, among those that the
+        caller may see.
         """
         image = self._view.controller.image
         if self._dead_letter_queues is None or self._dead_letter_queues.image is not image:
@@ -471,7 +471,7 @@ class MonitoringService:
     async def trace_record(
         self, request: monitoring_pb2.TraceRecordRequest, context: CallContext
     ) -> monitoring_pb2.TraceRecordResponse:
-        """Trace a record on its partition's leader, which has the log and each queue group's current state."""
+        """Trace a record on its partition's leader, which has the log and each queue's current state."""
         topic, partition = self._partition(request)
         local_partitions, offset = self._view.local_partitions, Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
@@ -479,7 +479,8 @@ class MonitoringService:
         replica = local_partitions.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(
-                f"{topic.name}/{partition.partition} has just moved off this node: try again", field="partition"
+                f"partition {topic.name}/{partition.partition} has just moved off this node: try again",
+                field="partition",
             )
         queues = {
             queue: group

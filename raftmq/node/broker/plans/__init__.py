@@ -1,4 +1,4 @@
-"""The Plans service: preview a change in words, then apply exactly that change or nothing.
+"""The Plans service: preview an administrative change as text, then apply exactly that change or nothing.
 
     MakePlan ──> topics, queues, groups, exchanges, nodes ──> a Draft: text, calls, a guard ──> the node's memory
     ApplyPlan ──> the guard ──> the calls, made as the caller: authorized and audited

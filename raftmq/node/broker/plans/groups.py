@@ -106,7 +106,7 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
     async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
         group = await planning.read_as_node(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked)
         if group.members:
-            raise GroupNotEmpty(f"group {request.group} has members: stop them first", field="group")
+            raise GroupNotEmpty(f"consumer group {request.group} has members: stop them first", field="group")
         return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
 
     return Draft(

@@ -1,4 +1,6 @@
-"""Builds plans (previews that can then be applied) for operations that move replicas or leadership."""
+"""Builds plans (previews that can then be applied) for cluster changes that move replicas or leadership, such as
+draining a node.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +105,9 @@ async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOpe
         return bool(answer.operation.state == cluster_pb2.OPERATION_STATE_RUNNING)
 
     if not await runs(planning):
-        raise PreconditionFailed(f"operation {number} is not running", field="operation_id")
+        raise PreconditionFailed(
+            f"cluster operation {number} is not running, so it cannot be cancelled", field="operation_id"
+        )
     return Draft(
         f"Operation {number} will stop, and the moves in progress will be reverted where possible.",
         rpc_methods.CANCEL_OPERATION,

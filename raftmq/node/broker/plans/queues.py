@@ -1,4 +1,4 @@
-"""Builds plans (previews that can then be applied) for changes to queue groups and their dead letters."""
+"""Builds plans (previews that can then be applied) for changes to work queues (queue groups) and their dead letters."""
 
 from __future__ import annotations
 
@@ -167,14 +167,14 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
 
 
 async def _waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
-    """Return the number of a queue group's messages that are neither in flight nor dead-lettered."""
+    """Return the number of a queue's messages that are neither in flight nor dead-lettered."""
     request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
     parts = (await planning.read_as_node(rpc_methods.DESCRIBE_GROUP, request)).partitions
     return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
 
 
 def _label(planning: PlanContext, topic: str, group: str) -> str:
-    """Return the name by which users know a queue group."""
+    """Return the name by which users know a work queue (queue group)."""
     return queue_name(planning.view.topic(topic), group) or group
 
 
@@ -287,7 +287,7 @@ async def _counted(
             f"partitions {numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
         )
     if not counted.chosen:
-        looping = f": {are(counted.looping, 'dead letter')} at the group's redrives_max" * (counted.looping > 0)
+        looping = f": {are(counted.looping, 'dead letter')} at the limit redrives_max" * (counted.looping > 0)
         raise PreconditionFailed(f"no dead letter matches{looping}", field="filter")
     if not planning.may(rpc_methods.COUNT_DEAD_LETTERS, request):
         del counted.causes[:]  # errors may quote records

@@ -77,7 +77,9 @@ class PlanService:
         }
 
     def _owner(self, context: CallContext) -> str:
-        """Return the owner of the caller's plans. Without ACLs, all callers share one owner."""
+        """Return the owner name under which the caller's previewed changes (plans) are stored. Without ACLs, all
+        callers share one owner.
+        """
         return "" if self._dispatcher.authorizer is None else context.caller.name
 
     async def make(self, request: plans_pb2.MakePlanRequest, context: CallContext) -> plans_pb2.MakePlanResponse:
@@ -102,7 +104,9 @@ class PlanService:
         return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
 
     def _keep(self, draft: Draft, owner: str) -> str:
-        """Store a plan and return its id. At the limit, evict the oldest plan of the owner who has the most."""
+        """Store a previewed change (plan) and return its id. At the limit, evict the oldest plan of the owner who has
+        the most.
+        """
         now = asyncio.get_running_loop().time()
         self._plans = {name: kept for name, kept in self._plans.items() if kept.expires > now}
         if len(self._plans) >= PLANS_MAX:
@@ -123,8 +127,8 @@ class PlanService:
         kept = self._plans.get(request.plan_id)
         if kept is None or kept.owner != self._owner(context) or kept.expires <= asyncio.get_running_loop().time():
             raise UnknownPlan(
-                f"there is no plan {request.plan_id}: plans are kept for {KEPT_S // 60} minutes, only for their "
-                "creator, and not across a node restart",
+                f"there is no plan {request.plan_id}: plans (previewed changes) are kept for {KEPT_S // 60} minutes, "
+                "only for their creator, and not across a node restart. Preview the change again",
                 field="plan_id",
             )
         response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())

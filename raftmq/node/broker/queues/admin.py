@@ -1,4 +1,5 @@
-"""Operator methods of the Queue service: describe groups, peek, redrive, purge, seek, resume, cancel, find keys.
+"""Operator methods of the Queue service: describe, purge, seek and resume queues, peek at, redrive and cancel messages,
+and look up idempotency keys.
 
 Each partition's leader answers for its own partition; a request for several is split, and the answers are merged.
 """
@@ -175,7 +176,7 @@ class QueueAdminMethods:
         limit_ms: int,
         response_class: type[Message],
     ) -> Responders:
-        """Validate and route a request that selects dead letters (parked messages) by a filter."""
+        """Validate and route a request that selects dead letters by a filter."""
         topic = self._topic(request)
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):
@@ -358,8 +359,8 @@ class QueueAdminMethods:
         return self._groups.group(request.topic, request.group)
 
     async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
-        """Return the partition and the queue group that a request names, and the leader's handle on that
-        group there.
+        """Return the partition and the queue group that a request names, and the object through which the partition
+        leader serves that queue group.
         """
         topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition

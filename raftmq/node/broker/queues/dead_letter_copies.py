@@ -61,23 +61,23 @@ ORIGIN_HEADERS = 4
 
 @frozen
 class DeadLetter:
-    """A dead letter (parked message) that is waiting to be copied to a dead-letter topic or exchange."""
+    """A dead letter that is waiting to be copied to a dead-letter topic or exchange."""
 
     record: types_pb2.Record
     """The original record."""
     reason: str
     """The reason passed to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
     message_id: str
-    """The deduplication id, which is the same on every leader. A message that is parked again gets a new one."""
+    """The deduplication id, which is the same on every leader. A message dead-lettered again gets a new one."""
     partition: int = 0
     offset: int = 0
     error: str = ""
     attempts: int = 0
     failures: int = 0
     parked_ms: int = 0
-    """When it was parked, in milliseconds since the Unix epoch."""
+    """When it was dead-lettered, in milliseconds since the Unix epoch."""
     parked_tick: int = 0
-    """When it was parked, as a log tick of the partition."""
+    """When it was dead-lettered, on the partition's replicated clock (log time)."""
     append_time_ms: int = 0
     """When the original record was appended, in milliseconds since the Unix epoch."""
 
@@ -139,8 +139,9 @@ class Copies:
         """Split dead letters that go to the same topics into batches (runs), each of which is sent in one produce
         request.
 
-        A run holds messages parked at the same moment, up to `batch_bytes`. A retry produces the same runs with the
-        same ids, unless some messages were redriven or dropped since, or more were parked in the same millisecond.
+        A run holds messages dead-lettered at the same moment, up to `batch_bytes`. A retry produces the same runs with
+        the same ids, unless some messages were redriven or dropped since, or more were dead-lettered in the same
+        millisecond.
         """
         for (_, shares), together in groupby(letters, lambda letter: (letter.parked_tick, self.shares(letter))):
             run, size = list[DeadLetter](), PLAIN_ROOM

@@ -1,14 +1,14 @@
-"""Dead-letter forwarding: partition leaders copy parked messages to other topics.
+"""Dead-letter forwarding: partition leaders copy dead-lettered messages to other topics.
 
     parked ──Produce, with a message id──> dead-letter topic ──acknowledged──> Routed, in the partition's own log
                                            or the topics of an exchange
 
-A group has one task per partition while it has messages to send. The leader wakes it when messages are parked, and on
-election if some already are. Messages are sent in offset order (``Copies.runs``).
+A queue group has one task per partition while it has messages to send. The leader wakes it when messages are
+dead-lettered, and on election if some already are. Messages are sent in offset order (``Copies.runs``).
 
 Delivery is at least once: if a leader fails midway, its successor sends the copy again with the same id. A message that
-cannot be copied stays parked and is retried without blocking later ones. It is logged, and DescribeGroup counts it as
-`unrouted`.
+cannot be copied stays in its queue group as a dead letter and is retried without blocking later ones. It is logged, and
+DescribeGroup counts it as `unrouted`.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class DeadLetters:
         view.queues.on_parked = self.wake
 
     def wake(self, partition: GroupId, queue: QueueId) -> None:
-        """Start or wake the task that copies a group's parked messages in a partition that this node leads."""
+        """Start or wake the task that copies a queue group's dead letters in a partition that this node leads."""
         if (partition, queue) not in self._woken:
             self._new.put_nowait((partition, queue))
         self._woken.setdefault((partition, queue), asyncio.Event()).set()
@@ -175,8 +175,8 @@ class DeadLetters:
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 
     async def _carry(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> Sequence[bool]:
-        """Send copies of `letters` to the group's dead-letter topic or exchange, and return for each whether it was
-        delivered.
+        """Send copies of `letters` to the queue group's dead-letter topic or exchange, and return for each whether it
+        was delivered.
         """
         carrier = self.carrier(topic, group) if self.carrier and group.settings.dead_letter_exchange else None
         if carrier is None:
@@ -248,8 +248,7 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """Group batches of dead letters (`runs`) into rounds of at most `most` batches that can be sent concurrently,
-    keeping their order.
+    """Yield the batches of dead letters (`runs`) in order, in lists of at most `most` that can be sent concurrently.
 
     With `by_key`, runs yielded together share no key.
     """

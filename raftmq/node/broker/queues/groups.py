@@ -37,7 +37,7 @@ class QueueGroupMethods:
         """
         record = self._view.topic(topic)
         if not name:
-            raise InvalidArgument("a group name is required", field="group")
+            raise InvalidArgument("a queue group name is required", field="group")
         found = self._view.controller.queue_groups.known(topic, name)
         if found is None:
             if not self._view.controller.is_current():

@@ -1,4 +1,5 @@
-"""Ack, Release, Retry, Park, Extend and AckAndPublish: settling and extending leased messages.
+"""Ack, Release, Retry, Park, Extend and AckAndPublish: acknowledging, requeuing and dead-lettering leased messages, and
+extending their leases.
 
 A token names its partition. A request with tokens of several partitions is split into one for each, which succeeds or
 fails independently; a token whose lease has ended fails without affecting the others.

@@ -1,14 +1,14 @@
-"""The Work stream, on which a worker both receives and settles messages.
+"""The Work stream, on which a worker both receives messages and acknowledges or rejects them.
 
 Each request is routed separately, so any node can serve the stream.
 
     reader ──> credit ──> pull: Receive in a loop ──────────────┐
        └─────> a task for each request that settles ── result ──┴──> client
 
-An error in settling is returned as a result. The stream ends when the client has half-closed it and received every
-result, or when Receive fails. Messages stay leased until their lease expires. AckAndPublish may wait for capacity in
-the partition, so it has its own limit and does not block reading: the next request may be the one that frees that
-capacity.
+An error in acknowledging or rejecting is returned as a result. The stream ends when the client has half-closed it and
+received every result, or when Receive fails. Messages stay leased until their lease expires. AckAndPublish may wait for
+capacity in the partition, so it has its own limit and does not block reading: the next request may be the one that
+frees that capacity.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ POLL_MS = 20_000
 MESSAGES_MAX = 1_000
 """Maximum number of messages in one response."""
 SETTLING_MAX = 64
-"""Maximum number of settlement requests in flight. At the limit, the stream is not read."""
+"""Maximum number of requests such as Ack and Release in flight. At the limit, the stream is not read."""
 PUBLISHED_MAX = 64
 PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the AckAndPublish requests in flight. A single request may be larger."""

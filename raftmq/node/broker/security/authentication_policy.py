@@ -1,4 +1,4 @@
-"""Admission: the single policy for which callers a node serves, on every listener and protocol.
+"""The single authentication policy, which decides which callers a node serves, on every listener and protocol.
 
     unsecured cluster    anyone who can reach a port
     ``tls:``             clients with a certificate from the cluster's CA, unless client certificates are optional
@@ -37,7 +37,7 @@ class Admission:
     def __init__(
         self, authorizer: Authorizer | None = None, *, is_closed: bool = False, acl_dry_run: AclDryRun | None = None
     ) -> None:
-        """Create the admission policy. Without an `authorizer`, admitted callers may do everything.
+        """Create the authentication policy. Without an `authorizer`, accepted callers may do everything.
 
         In that case `is_closed` says whether callers need a certificate, and `acl_dry_run` records what an authorizer
         would deny.

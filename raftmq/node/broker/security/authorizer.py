@@ -74,7 +74,9 @@ SIGNED_IN: tuple[Need, ...] = ()
 
 
 def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a request affects only one queue group, and leaves the message in the log for the other groups."""
+    """Return whether a request affects only one work queue (queue group), and leaves the message in the log for the
+    topic's other readers.
+    """
     return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
 
 
@@ -482,8 +484,8 @@ class Authorizer:
     # -- responses ---------------------------------------------------------------------------------------------------
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
-        """Await the response to `request`, and filter out the topics, groups and other resources that `caller` has no
-        permission to see.
+        """Await the response to `request`, and filter out the topics, consumer groups and other resources that `caller`
+        has no permission to see.
 
         Raises PermissionDenied if the permission is revoked during the wait.
         """
@@ -537,9 +539,9 @@ class Authorizer:
 
 
 def _trim(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) -> None:
-    """Remove the response rows at `path` that name a resource which the caller may not see.
+    """Remove the items of the response's repeated field `path` that name a resource which the caller may not see.
 
-    Rows with an empty name are kept.
+    Items with an empty name are kept.
     """
     field, _, below = path.partition("[].")
     rows = getattr(message, field)

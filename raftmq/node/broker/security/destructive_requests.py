@@ -72,8 +72,8 @@ def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
 
 
 def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """Return whether the new queue group settings in a SetGroup request keep every record in the log that the current
-    settings keep.
+    """Return whether the new work queue (queue group) settings in a SetGroup request keep every record in the log that
+    the current settings keep.
     """
     given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
     wanted = QueueSettings(**given)
@@ -100,21 +100,22 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
 
 
 def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether a request can skip a queue group's messages without deleting records. That is so if all queue
-    groups of the topic leave finished messages in the log.
+    """Return whether a request can skip the messages of a work queue (queue group) without deleting records. That is so
+    if all queue groups of the topic leave acknowledged messages in the log.
     """
     return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
 
 
 def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether resetting or deleting a consumer group's offsets cannot delete records. That is so unless a queue
-    group uses ``all_groups`` retention, which deletes records once all groups have read them.
+    """Return whether resetting or deleting a consumer group's offsets cannot delete records. That is so unless a work
+    queue (queue group) of the topic uses ``all_groups`` retention, which deletes records once all groups have read
+    them.
     """
     return all(group.settings.retention != "all_groups" for group in _groups(image, request.topic.topic))
 
 
 def _groups(image: MetadataImage, name: str) -> Iterator[QueueGroupRecord]:
-    """Yield the queue groups of a topic."""
+    """Yield the work queues (queue groups) of a topic."""
     topic = image.topics.get(name)
     if topic is not None:
         yield from image.queue_groups_of(topic.topic_id)

@@ -273,7 +273,7 @@ def _other_names(client: str) -> tuple[str, ...]:
 def _quotas_checked_for(method: str) -> tuple[str, ...]:
     """Return the quotas that are checked before a call of `method`.
 
-    Acknowledgements and other settlements skip the fetch quota, because their leases would expire while they wait.
+    Acknowledgements and rejections skip the fetch quota, because their leases would expire while they wait.
     """
     if method in PRODUCING:
         return "requests_per_s", "produce_bytes_per_s"

@@ -1,4 +1,6 @@
-"""Redaction of back-pressure errors: a producer learns which group blocks it only if it may see that group."""
+"""Redaction of back-pressure errors: a producer learns which consumer group or work queue (queue group) blocks it only
+if its ACLs let it see that group.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from raftmq.v1 import exchanges_pb2
 
 
 def redacted(error: QueueFull, sees: Sees) -> QueueFull:
-    """Return `error` without the names of groups that the caller may not see."""
+    """Return `error` without the names of consumer groups and queues that the caller may not see."""
     told = error.copy()
     for key, phrase in _groups(error):
         if not sees(Resource.GROUP, phrase.rpartition(" ")[2]):
@@ -25,7 +27,7 @@ def redacted(error: QueueFull, sees: Sees) -> QueueFull:
 
 
 def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
-    """Yield each metadata key that names a group, with the matching phrase in the error text."""
+    """Yield each metadata key that names a consumer group or queue, with the matching phrase in the error text."""
     if queue := error.metadata.get("queue_group"):
         yield "queue_group", f"queue group {queue}"
     if behind := error.metadata.get("behind"):  # "consumer group billing"
@@ -33,7 +35,9 @@ def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
 
 
 def retelling(settle: Respond, sees: Sees) -> Respond:
-    """Wrap the response callback `settle` so that its errors omit the names of groups that the caller may not see."""
+    """Wrap the response callback `settle` so that its errors omit the names of consumer groups and queues that the
+    caller may not see.
+    """
 
     def outcome(made: Callable[[], Any]) -> Any:
         try:
@@ -45,8 +49,8 @@ def retelling(settle: Respond, sees: Sees) -> Respond:
 
 
 def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
-    """Remove the names of groups that the publisher may not see from the queue-full errors in a Publish response. The
-    appends ran with the cluster's own permissions, so their errors were not redacted.
+    """Remove the names of consumer groups and queues that the publisher may not see from the queue-full errors in a
+    Publish response. The appends ran with the cluster's own permissions, so their errors were not redacted.
     """
     for result in response.results:
         parts: tuple[Any, ...] = (result, *result.partitions)
