@@ -126,9 +126,11 @@ def encode(error: RaftmqError) -> WireStatus:
 
 
 def decode(code: str, message: str, trailers: Iterable[tuple[str, str | bytes]]) -> RaftmqError:
-    """Convert a gRPC status to a `RaftmqError`. This never raises: unreadable details are left out, and an unreadable
-    outcome is UNKNOWN. An unknown reason gives the general error for the status code, with the status's outcome and the
-    reason in ``metadata["reason"]``.
+    """Convert a gRPC status to a `RaftmqError`. This never raises.
+
+    Unreadable details are left out, and an unreadable outcome (whether the request took effect) is UNKNOWN. An unknown
+    reason gives the general error for the status code, with the status's outcome and the reason in
+    ``metadata["reason"]``.
     """
     plain: dict[str, str] = {}
     details = b""
@@ -182,7 +184,9 @@ def to_message(error: RaftmqError) -> types_pb2.Error:
 
 
 def from_message(message: types_pb2.Error) -> RaftmqError:
-    """Return the error that ``to_message`` has encoded. Never raises; an unknown reason is treated as in ``decode``."""
+    """Convert a protobuf Error message to a `RaftmqError`. This never raises: an unknown error reason gives the general
+    error for the status code.
+    """
     detail = message.detail
     code = code_pb2.Code.Name(message.code) if message.code in code_pb2.Code.values() else ""
     outcome = _OUTCOME_FROM_WIRE.get(detail.outcome, Outcome.UNKNOWN)

@@ -55,7 +55,8 @@ CONTROLLER_TOPIC = "(controller)"
 
 
 class ReplicaId(NamedTuple):
-    """Identifies a Raft voter or learner by its node and by the disk that the node had when it joined the group.
+    """Identifies a Raft voter or learner by its node id and the id of the disk that the node had when it joined the
+    Raft group.
 
     Raft configurations hold these pairs. A node that returns with another disk is therefore a different replica, and
     its votes do not count until it is added again.

@@ -131,7 +131,7 @@ class TopicPattern:
         return lambda after: self._state(chars, after)
 
     def _extension(self) -> Build:
-        """Parse a group that begins with "(?"."""
+        """Parse a regular expression group that begins with "(?"."""
         if not self._text.startswith("?:", self._at):
             raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
         self._at += 2

@@ -1,4 +1,4 @@
-"""Derives the node ids and data directories of the processes of one host.
+"""Derives the node ids and data directories of the broker processes on one host, each of which is a node.
 
 A host with ``processes: 3`` runs three nodes. The *main process* has the id, ports and data directory from cluster.yml.
 Each *additional process* is an ordinary node whose *parent* is the main process:
@@ -29,18 +29,22 @@ def process_ids(host_id: int, processes: int = PROCESSES_MAX) -> range:
 
 
 def directory_name(node: int) -> str:
-    """Return the name of an additional process's data directory, which is inside that of its parent."""
+    """Return the name of the data directory of an additional broker process on a host. It is a subdirectory of the main
+    process's data directory.
+    """
     return f"node-{node}"
 
 
 def node_of_directory(name: str) -> NodeId | None:
-    """Return the node id of the additional process whose data directory has this name, or None for any other name."""
+    """Return the node id in a data directory name such as "node-1002", or None for any other name."""
     found = _DIRECTORY.fullmatch(name)
     return None if found is None else NodeId(int(found[1]))
 
 
 def process_directories(parent: Path) -> dict[NodeId, Path]:
-    """Return the data directories of additional processes that exist inside `parent`, in order of their node ids."""
+    """Return the data directories of a host's additional broker processes, which are subdirectories of `parent`, in
+    order of their node ids.
+    """
     try:
         names = os.listdir(parent)
     except OSError:

@@ -41,7 +41,7 @@ class _Lookaround(NamedTuple):
 
 
 class _Position(NamedTuple):
-    """A state of the deterministic automaton: all that is known after a prefix of a name."""
+    """A state of the pattern's deterministic automaton (DFA), reached after reading a prefix of the input."""
 
     threads: frozenset[_Thread]
     behind: _States

@@ -98,7 +98,7 @@ class Setting:
         return f"{self.text(self.low)} to {self.text(self.high)}"
 
     def text(self, value: Value) -> str:
-        """Format `value` as `parse` reads it, in the largest unit that needs no fraction."""
+        """Format a setting's value as text that `parse` accepts, in the largest unit that needs no fraction."""
         if isinstance(value, bool):
             return "true" if value else "false"
         units = {Kind.MILLISECONDS: TIME_UNITS_MS, Kind.BYTES: _BYTES}.get(self.kind, {})
@@ -239,8 +239,9 @@ class Schema(Generic[SettingsT]):
     # -- messages of the API -----------------------------------------------------------------------------------------
 
     def given(self, message: Any, prefix: str = "", *, strict: bool = True) -> dict[str, Value]:
-        """Read the settings that are set in `message`. Raises InvalidArgument for a negative time. An enum value that
-        this version does not know raises InvalidArgument too or, with `strict` False, is left out."""
+        """Return the settings that are set in the protobuf `message`, by name. Raises InvalidArgument for a negative
+        duration, and for an unknown enum value unless `strict` is False, which omits that setting.
+        """
         found: dict[str, Value] = {}
         for option in self:
             owner, name = _owner(message, option.path)
@@ -299,7 +300,7 @@ class Schema(Generic[SettingsT]):
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the setting values to include in API responses and metadata events.
+        """Return the setting values to include in API responses and the controller's metadata log.
 
         Durations whose value and default are both 0 are omitted. So is any nested message, such as the backlog limit
         `depth`, in which every setting has its default.
@@ -364,8 +365,9 @@ def _owner(message: Any, path: str) -> tuple[Any, str]:
 
 @cache
 def _words(enum: Any, setting: Setting) -> dict[int, Value]:
-    """Map the numbers of an API enumeration to values of the setting. The names of the enumeration's values end with
-    the words in `choices`; 0 is the setting's default."""
+    """Map the numbers of a protobuf enum to a setting's values, by matching the end of each enum name against the
+    setting's `choices`. The number 0 maps to the setting's default.
+    """
     words: dict[int, Value] = {0: setting.default}
     for value in enum.values:
         for position, word in enumerate(setting.choices):

@@ -15,7 +15,9 @@ OVERRIDE_PREFIX = "RAFTMQ_CFG_"
 
 
 def environment_without_overrides() -> dict[str, str]:
-    """Return the environment for a node whose generated configuration must apply unchanged."""
+    """Return a copy of the environment without the ``RAFTMQ_CFG_*`` variables, which would override a node's
+    configuration file.
+    """
     return {name: value for name, value in os.environ.items() if not name.startswith(OVERRIDE_PREFIX)}
 
 

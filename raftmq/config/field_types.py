@@ -1,4 +1,4 @@
-"""The base class and the field types of the models, with their validation and serialization."""
+"""The base class and the field types of the configuration models, with their validation and serialization."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ class NodeEntry(Model):
         return process_ids(self.id, self.processes or 1)
 
     def additional_process(self, node_id: int, port_step: int) -> NodeEntry:
-        """Return the settings of one of this host's additional processes."""
+        """Return the settings of one of the broker processes that this host runs besides its main process."""
         offset = self.process_ids.index(node_id) * port_step
         listeners = self.listeners and {name: one.with_port_offset(offset) for name, one in self.listeners.items()}
         own = {"id": node_id, "data": self.data / directory_name(node_id), "listeners": listeners, "processes": None}
@@ -258,7 +258,7 @@ class Tls(Model):
 
     @property
     def seed_file(self) -> Path:
-        """The file with the seeds from which the secrets of access keys are derived."""
+        """The file with the master secrets (seeds) from which the secrets of SQS access keys are derived."""
         return self.access_seed or self.ca.with_name("access.seed")
 
     def files(self, node_id: int) -> NodeFiles:
@@ -400,8 +400,9 @@ class ClusterConfig(Model):
 
     @property
     def initial_voters(self) -> tuple[NodeId, ...]:
-        """The nodes that form the cluster and vote in the controller's group: the first `CONTROLLER_VOTERS_MAX` nodes
-        of the file, sorted by id."""
+        """The nodes that form the cluster and vote in the controller's Raft group: the first `CONTROLLER_VOTERS_MAX`
+        nodes of the file, sorted by id.
+        """
         return tuple(NodeId(node.id) for node in self._seed())
 
     @property
@@ -474,7 +475,7 @@ class NodeConfig:
 
     @property
     def additional_processes(self) -> tuple[NodeConfig, ...]:
-        """The configurations of the processes whose parent this node is."""
+        """The configurations of the additional broker processes that this node starts on its host."""
         return tuple(self.cluster.node(number) for number in self.entry.process_ids[1:])
 
     @property

@@ -161,7 +161,9 @@ def _with_value(section: object, key: Key, value: object) -> Any:
 
 
 def source_of(location: Sequence[int | str], document: Mapping[str, Any], overrides: Sequence[Override]) -> str:
-    """Return the variable or option that set the value at the location of a validation error, or ""."""
+    """Return the environment variable or ``--set`` option that set the configuration key at the path `location`, or ""
+    if none did.
+    """
     keys = [tuple(location)]
     if len(location) > 1 and location[0] == NODES and isinstance(nodes := document[NODES], list):
         node = nodes[int(location[1])]

@@ -1,1 +1,3 @@
-"""The front ends for Kafka, AMQP and SQS clients, which translate into broker calls. See README.md."""
+"""The protocol front ends, which translate the requests of Kafka, AMQP and SQS clients into broker calls. See
+README.md.
+"""

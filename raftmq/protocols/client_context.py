@@ -1,4 +1,4 @@
-"""The client context: the one way in which a protocol front end calls the broker for a client.
+"""The client context, through which the Kafka, AMQP and SQS listeners make all broker calls on behalf of a client.
 
 Every call is authorized, charged to a quota, counted and audited as the same call over gRPC would be.
 """
@@ -104,8 +104,8 @@ class ClientContext:
         return True
 
     def _deny_hidden_group(self, request: Any) -> None:
-        """Raise PermissionDenied if the client may see the request's topic, but not the built-in queue group that AMQP
-        or SQS consumers use on it.
+        """Raise PermissionDenied if the client may describe the request's topic, but not the built-in work queue (queue
+        group) through which AMQP or SQS clients consume it.
 
         The broker reports such a group as missing. Its name is no secret, and clients would conclude that the queue
         does not exist.

@@ -47,8 +47,8 @@ class Peer:
 
 
 def peer_of(transport: asyncio.BaseTransport) -> Peer:
-    """Return the client's address and certificate identity. If a port that accepts both TLS and plain text has relayed
-    the connection, this is the address of the original client.
+    """Return the client's address and certificate identity. If the connection came through the node's internal proxy
+    for ports that accept both TLS and plain text, the address is that of the original client.
     """
     host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
     tls = transport.get_extra_info("ssl_object")

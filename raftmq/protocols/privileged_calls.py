@@ -1,4 +1,5 @@
-"""The cases in which a front end calls the broker with the node's permissions instead of its client's.
+"""The cases in which a Kafka, AMQP or SQS listener calls the broker with the node's permissions instead of its
+client's.
 
 A front end normally calls as its client, and the broker checks the ACLs. Where a protocol cannot work that way, the
 front end checks the client's permissions itself and calls through ``ClientContext.elevated(grant)``. Each grant below

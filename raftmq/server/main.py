@@ -92,8 +92,8 @@ CLIENT_GRACE_S = 2.0
 
 
 class Node:
-    """One running broker node, with its disk, listeners and `NodeCore`. It receives peer traffic on behalf of the core,
-    because the peer listener starts before the core exists.
+    """One running broker node, with its disk, listeners and broker logic (`NodeCore`). It receives messages from other
+    nodes itself, because the peer listener starts before the `NodeCore` exists.
 
     ``failed`` is set when the disk fails, or when the Raft processing loop or a background task breaks an invariant.
     The process must then end at once.
@@ -452,7 +452,9 @@ class Node:
 
 
 class _NodeProcess:
-    """Runs a node, and starts it again in the same process if its disk turns out to be an older copy."""
+    """Runs a node, and starts it again in the same process if its data directory turns out to have been restored from
+    an older copy.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -512,8 +514,9 @@ def _tune_garbage_collector() -> None:
 
 
 def _end_failed(error: BaseException, sink: LogSink) -> None:
-    """Re-raise HistoryLost, after which the node can shut down in order and restart. End the process for any other
-    error."""
+    """Handle a node failure: end the process at once, unless the error is HistoryLost (the disk was restored from an
+    older copy). That error is re-raised, so that the node shuts down cleanly and restarts.
+    """
     if isinstance(error, HistoryLost):
         raise error
     _fail_stop(error, sink)
@@ -535,7 +538,9 @@ def _fail_stop(error: BaseException, sink: LogSink) -> None:
 
 
 def _after(failure: BaseException) -> int:
-    """Return the exit status for a failure, which distinguishes a temporary resource shortage from damage."""
+    """Return the exit status for a storage failure: one for temporary resource exhaustion, and another for everything
+    else.
+    """
     return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
 
 

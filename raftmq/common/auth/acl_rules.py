@@ -1,4 +1,5 @@
-"""ACL rules, which say what a user may and may not do with topics, groups, exchanges and the cluster.
+"""ACL rules, which say what a user may and may not do with topics, consumer groups, work queues (queue groups),
+exchanges and the cluster.
 
 A rule is about one user (or all, "*") and one name, a prefix ("orders.*") or all names ("*"). A deny rule always wins,
 and whatever no rule allows is denied. Any permission on a resource includes describing it.
@@ -105,7 +106,9 @@ class Rule:
         return self.user, self.resource, self.name
 
     def reaches(self, vhost_prefix: str) -> bool:
-        """Return whether this rule can match a queue or an exchange in the virtual host with this prefix."""
+        """Return whether this rule can match a queue or an exchange in the virtual host whose resource names have this
+        prefix.
+        """
         if self.resource in (Resource.GROUP, Resource.CLUSTER):
             return False
         own_prefix = self.name[: self.name.find(VHOST_SEPARATOR) + 1]
@@ -187,7 +190,7 @@ def all_rules(rules: Rules) -> list[Rule]:
 
 
 def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
-    """Return the bitmask of operations that `user` may perform.
+    """Return the bitmask of operations that `user` may perform on the resource `name`, according to the ACL `rules`.
 
     The cost depends on the number of distinct prefix lengths, not on the number of rules.
     """

@@ -205,7 +205,9 @@ class Authenticator:
         return Caller.user(name)
 
     def _password_check(self, name: str) -> Callable[[str], bool]:
-        """Return the function that checks a password of `name`. It takes as long for an unknown name."""
+        """Return a function that verifies a password of the user `name`. It takes equally long for an unknown user, so
+        that timing does not reveal which users exist.
+        """
         for mechanism in rabbitmq_passwords.MECHANISMS:
             if (imported := self._users().verifier(name, mechanism)) is not None:
                 return partial(rabbitmq_passwords.matches, imported)

@@ -25,7 +25,7 @@ KEPT = 10_000
 
 
 class _Allowance:
-    """A leaky bucket of allowed failures for each key."""
+    """A leaky-bucket rate limiter for failed logins, with one bucket per key, such as a user or an address."""
 
     def __init__(self, at_once: int, per_s: float) -> None:
         self._at_once = at_once

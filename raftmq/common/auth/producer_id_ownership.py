@@ -38,7 +38,7 @@ class ProducerOwners:
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
     async def own(self, caller: Caller, first: int) -> int:
-        """Return the producer id `first` with a tag in its high bits that marks it as belonging to `caller`.
+        """Tag the producer id `first` in its high bits as belonging to `caller`, and return the tagged id.
 
         `first` is the start of a range of ids. The tag is derived from the user name and the cluster secret.
 

@@ -59,8 +59,8 @@ class Session:
 
 class SessionSigner:
     def __init__(self, secret: bytes, cluster_id: str) -> None:
-        """Create a signer from the cluster's `secret`. A cluster restored from a backup has the same secret but a new
-        id.
+        """Create a session token signer whose key is derived from the cluster's `secret` and id. A cluster restored
+        from a backup has the same secret but a new id, so it rejects the old tokens.
         """
         assert secret, "a signature without a secret proves nothing"
         self._key = hmac.digest(secret, b"session " + cluster_id.encode(), "sha256")

@@ -59,7 +59,9 @@ def progress(views: Mapping[int, NodeView]) -> Progress | None:
 
 
 def _prepared(views: Mapping[int, NodeView]) -> Progress:
-    """Describe what is left before the last step of enabling TLS, now that all nodes accept TLS and plain text."""
+    """Describe what is left to do before plain text can be turned off, once all nodes accept both TLS and plain
+    text.
+    """
     state = "enabling TLS, step 1 of 2 is done: all nodes accept TLS and plain text"
     if todo := "; ".join(before_permissions(views)):
         return Progress(state, todo, commands=commands(missing_rules(views)))

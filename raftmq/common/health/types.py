@@ -269,7 +269,7 @@ class ClusterDescription:
 
 @frozen
 class ReplicaDescription:
-    """The state of a replica, as reported by the node that holds it. The topic name is empty for the controller's
+    """The state of a replica, as reported by the node that holds it. The topic name is empty for the controller's Raft
     group.
     """
 

@@ -50,7 +50,9 @@ def read_bundle(file: Path) -> Pems:
 
 
 def open_channel(address: str, tls: str | os.PathLike[str] | Tls | None, options: Options) -> grpc.aio.Channel:
-    """Open a channel for the generated gRPC stubs. `tls` is as for ``raftmq.connect``. Raises CertificateError."""
+    """Open a channel for the generated gRPC stubs. `tls` is the path of a PEM bundle, separate TLS files, or None for
+    plain text. Raises CertificateError.
+    """
     if tls is None:
         return grpc.aio.insecure_channel(address, options=options)
     return Credentials(tls).dial(address, options)

@@ -84,7 +84,9 @@ class ServerTls:
     # -- listening ---------------------------------------------------------------------------------------------------
 
     def listening(self, *, client_certificates: bool) -> grpc.ServerCredentials:
-        """Return the credentials of a gRPC listener. `client_certificates` requires a certificate signed by `roots`."""
+        """Return the credentials of a gRPC listener. With `client_certificates`, clients must present a certificate
+        from a trusted CA.
+        """
         given = self.version
 
         def newest() -> _Configuration | None:

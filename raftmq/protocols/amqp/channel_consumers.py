@@ -266,7 +266,9 @@ class ChannelSubscriber:
         return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._node.context.consumer_timeout_ms
 
     def unacknowledged(self) -> Iterator[Unacknowledged]:
-        """Yield the delivered messages, oldest first, and then those whose settlement waits for ``tx.commit``."""
+        """Yield the delivered messages, oldest first, and then those whose acknowledgement or rejection waits for
+        ``tx.commit``.
+        """
         yield from self._unacknowledged.values()
         for _, settled in self.held or ():
             yield from settled.values()
@@ -324,7 +326,8 @@ class ChannelSubscriber:
             self._touched_max = 2 * len(self.touched) + PRUNE_FROM
 
     def _too_late(self) -> None:
-        """Close the connection because an acknowledgement arrived after the message's lease had expired.
+        """Close the connection because an acknowledgement arrived after the message's lease (visibility timeout) had
+        expired.
 
         Otherwise, a later reply would imply that the acknowledgement took effect.
 
@@ -335,7 +338,9 @@ class ChannelSubscriber:
         )
 
     def resume_all(self) -> None:
-        """Resume all consumers, after a limit of the channel or the connection has stopped them."""
+        """Resume deliveries to all of the channel's consumers, after a prefetch limit or backpressure has paused
+        them.
+        """
         for consumer in self.consumers.values():
             self._resume(consumer)
 
@@ -349,8 +354,8 @@ class ChannelSubscriber:
         self._to_feed[consumer.queue] = None
 
     def _feed(self) -> None:
-        """Deliver messages from the queues whose consumers have gained credit. The queues take turns going first,
-        because one queue may use up the channel's whole prefetch limit.
+        """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
+        going first, because one queue may use up the channel's whole prefetch limit.
         """
         queues, self._to_feed = list(self._to_feed), {}
         self._turn = (self._turn + 1) % len(queues)

@@ -36,8 +36,9 @@ class QueueConsumer(Protocol):
         """
 
     def is_busy(self) -> bool:
-        """Return whether the consumer has so many unacknowledged messages that a short delay would not leave it
-        idle."""
+        """Return whether the consumer has enough unacknowledged messages to stay busy if the next delivery is briefly
+        delayed.
+        """
 
     def deliver(self, messages: Sequence[Message]) -> None: ...
 
@@ -106,7 +107,7 @@ class ConsumerRotation:
         return None
 
     def credit(self, most: int) -> int:
-        """Return the total credit of the consumers, up to `most`."""
+        """Return how many more messages the consumers can take in total (their prefetch credit), up to `most`."""
         total, exhausted = 0, []
         for consumer in self._candidates():
             if (credit := consumer.credit()) <= 0:
@@ -118,16 +119,17 @@ class ConsumerRotation:
         return min(total, most)
 
     def demand(self) -> Demand:
-        """Return the highest priority among the consumers that may have credit, and the number of consumers that have
-        it.
+        """Return the highest priority among the consumers that may be able to take a message, and the number of
+        consumers with that priority.
         """
         return next(
             (Demand(min(len(level), WEIGHT_MAX), priority) for priority, level in self._levels.items()), Demand()
         )
 
     def are_busy(self) -> bool:
-        """Return whether the queue has consumers, and the next ones have enough work that a short delay would not leave
-        them idle."""
+        """Return whether the queue has consumers, and those next in turn have enough unacknowledged messages to stay
+        busy if deliveries are briefly delayed.
+        """
         sample = self._candidates() if self._levels else self._all
         return bool(self._all) and all(consumer.is_busy() for consumer in islice(sample, SAMPLE))
 

@@ -39,7 +39,8 @@ class AmqpActivity(TransportActivity):
 
 
 def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[ConsumerState]:
-    """Return a channel's consumers, and an unnamed one for each queue whose messages it holds from ``basic.get``.
+    """Return the statistics of a channel's consumers. Unacknowledged messages from ``basic.get`` are reported as one
+    unnamed consumer per queue.
 
     The scan ends once every message is accounted for, which is usually after one message per consumer.
     """

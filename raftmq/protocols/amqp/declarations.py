@@ -98,12 +98,14 @@ class Declaration:
 
     @property
     def has_zero_length(self) -> bool:
-        """Whether a length limit of 0 forbids any backlog."""
+        """Whether ``x-max-length`` or ``x-max-length-bytes`` is 0, so that the queue cannot store any message."""
         return 0 in (self.arguments.get("x-max-length"), self.arguments.get("x-max-length-bytes"))
 
     @property
     def is_immediate(self) -> bool:
-        """Whether a message is lost unless a consumer takes it at once."""
+        """Whether the queue has a length limit or message TTL of 0, so that a message is lost unless a consumer takes
+        it at once.
+        """
         return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
 
     def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
@@ -256,7 +258,7 @@ def _shown(value: Any) -> str:
 
 
 def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> QueueSettings:
-    """Return the queue group settings that make a topic behave like the declared queue.
+    """Translate an AMQP queue declaration to the settings of the raftmq work queue (queue group) that implements it.
 
     A message that exceeds the delivery limit is parked even without a dead-letter exchange. RabbitMQ would drop it,
     although no client has asked for that.

@@ -1,5 +1,5 @@
-"""Durable queues. Each is a topic with the queue group "amqp", to which messages are appended and from which they are
-leased.
+"""Durable AMQP queues. Each is stored as a topic: publishers append to it, and consumers lease its messages through a
+work queue (queue group) named "amqp".
 
 A message is confirmed when its batch has been acknowledged with ``acks=ALL``. A batch with an unknown outcome is
 retried without a time limit under the same producer id and sequence number. A leader change therefore neither loses nor
@@ -232,7 +232,9 @@ class Topic(Outbox[_Item]):
         return partitions[0].group if len(partitions) == 1 else None
 
     async def _call(self, method: Rpc[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
-        """Call a method of the queue service for this topic and the group "amqp"."""
+        """Call an RPC method of raftmq's queue service for this AMQP queue, filling in the request's topic and queue
+        group.
+        """
         addressed: Any = request
         addressed.topic, addressed.group = self._name, GROUP
         return await self._broker.call(method, request, CALL_MS + wait_ms, group=self._only_group())
@@ -273,7 +275,7 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc_methods.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
-        """Return whether messages that a consumer rejects are kept as dead letters (parked) instead of dropped.
+        """Return whether messages that a consumer rejects are kept as dead letters instead of dropped.
 
         A declared queue that parks messages only because of its delivery limit drops the rejected ones.
         """

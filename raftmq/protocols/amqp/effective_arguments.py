@@ -1,4 +1,4 @@
-"""Adds the keys of a policy to a queue's declaration.
+"""Merges the arguments of a RabbitMQ-style policy into a queue's declaration.
 
 The controller has already applied the policy to the queue group of a durable queue. The AMQP listener needs the merged
 arguments for what it enforces itself: transient queues, ``reject-publish-dlx``, limits of 0 and consumer timeouts.
@@ -43,5 +43,7 @@ def with_policy(declared: Declaration, policy: AppliedPolicy | None) -> Declarat
 
 
 def with_matching_policy(image: MetadataImage, key: str, declared: Declaration) -> Declaration:
-    """Return the declaration that is in force for the transient queue `key`. The metadata has no record of it."""
+    """Return a transient queue's declaration merged with the arguments of the policy that matches its name. The policy
+    is looked up here, because transient queues are not in the cluster metadata.
+    """
     return with_policy(declared, policies.matching(image, prefix_of(key), declared.name, policy_definitions.CLASSIC))

@@ -65,8 +65,8 @@ class FlowControl(asyncio.Protocol):
             )
 
     def send_on(self, size: int) -> None:
-        """Account for a fully received message of `size` bytes as in flight to its queues instead of reserved, and
-        pause reading if too much is in flight.
+        """Record that a message of `size` bytes is fully received and on its way to its queues. Pause reading from the
+        socket if too many bytes are in flight.
         """
         self._reserved -= size
         self._held += size

@@ -29,8 +29,8 @@ def default_type(value: bytes) -> str:
 
 
 def to_header(written: bytes) -> tuple[str, bytes] | None:
-    """Convert a valid encoded AMQP field value to a record header value. Return the AMQP type codes that are needed to
-    convert it back, and the value.
+    """Convert a valid encoded AMQP field value to a record header value. Return a pair: the AMQP type codes that are
+    needed to convert it back, and the header value.
 
     Return None if the conversion would lose information.
     """
@@ -40,8 +40,9 @@ def to_header(written: bytes) -> tuple[str, bytes] | None:
 
 
 def from_header(types: str, value: bytes) -> bytes:
-    """Convert a record header value back to an AMQP value of the stored `types`, or of the default type if it does not
-    fit."""
+    """Convert a record header value back to an AMQP value of the stored `types`, or of the default type if it is not
+    valid for them.
+    """
     if types in ("S", "x"):
         return types.encode() + field_tables.long(value)
     if types:

@@ -55,7 +55,9 @@ class ReceiveResult(NamedTuple):
 
 
 class Source(Protocol):
-    """The store from which a `LeasedQueue` leases messages. All methods can raise RaftmqError."""
+    """The topic or remote transient queue from which this node leases messages for its AMQP consumers. All methods can
+    raise RaftmqError.
+    """
 
     @property
     def identity(self) -> object:
@@ -64,7 +66,8 @@ class Source(Protocol):
     async def receive(
         self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
-        """Acknowledge the lease tokens `acks`, and lease up to `count` new messages.
+        """Acknowledge the messages whose lease tokens (receipt handles) are in `acks`, and lease up to `count` new
+        messages.
 
         A retry with the same `attempt` id returns the same messages.
         """
@@ -73,7 +76,9 @@ class Source(Protocol):
         """Cancel the pending ``receive`` call of `worker`, which identifies this node's consumers of the queue."""
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
-        """Settle messages, and return how many of their leases had expired. This is safe to repeat."""
+        """Acknowledge, reject or requeue messages, and return how many of their leases had expired. This is safe to
+        repeat.
+        """
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
         """Extend the leases of unacknowledged messages. One lease token is enough for all messages that the same
@@ -100,7 +105,9 @@ class _Lease:
 
 
 class LeasedQueue(Queue):
-    """Leases messages from `source` for this node's consumers, and sends their settlements back in batches."""
+    """Leases messages from `source` for this node's consumers, and sends their acknowledgements, rejections and
+    requeues back in batches.
+    """
 
     keeps_content = False
 

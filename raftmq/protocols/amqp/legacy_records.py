@@ -19,7 +19,7 @@ from raftmq.protocols.amqp.properties_header import PROPERTY_HEADERS, Layout, Ta
 
 
 def legacy_headers(envelope: Envelope) -> list[Header]:
-    """Return the record headers of a message."""
+    """Return the record headers that store an AMQP message's routing key and properties in the legacy record format."""
     properties = envelope.properties.items()
     return [
         (LEGACY_AMQP_ENVELOPE, envelope.whole),
@@ -54,8 +54,8 @@ def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
 
 
 def legacy_layout(envelope: Envelope) -> Layout:
-    """Return the exchange, header types and remaining properties of a legacy-format AMQP message, which only its "amqp"
-    record header holds.
+    """Extract the exchange, header types and other properties from a legacy-format AMQP message. The legacy format
+    stores these only in its "amqp" record header.
 
     They are needed to rebuild the message if the record's headers have changed.
     """

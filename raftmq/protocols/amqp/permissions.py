@@ -1,5 +1,5 @@
-"""The permissions that AMQP methods need. Each is represented by a broker request with the same ACL requirements, which
-is authorized but not executed.
+"""The ACL permissions that AMQP methods need. Each is checked by authorizing an equivalent broker request, without
+executing that request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The interface of all queues, and the types that they share: messages, settlements and receipts."""
+"""The interface of all queues, and the types that they share: messages, delivery outcomes and publisher confirm
+trackers.
+"""
 
 from __future__ import annotations
 
@@ -86,8 +88,9 @@ class Queue(ABC):
     """Whether a delivered message must stay in memory. It need not if it can be read again from its source."""
 
     def __init__(self, key: str, declared: Declaration, changed: Callable[[Queue], None]) -> None:
-        """Create a queue. `key` is its escaped raftmq name, and `changed` is called when a consumer is added or
-        removed."""
+        """Create a queue. `key` is its internal name, in which special characters are escaped, and `changed` is called
+        when a consumer is added or removed.
+        """
         self.key = key
         self.declared = declared
         self.owner: object | None = None
@@ -122,7 +125,7 @@ class Queue(ABC):
 
     @abstractmethod
     def feed(self) -> None:
-        """Deliver messages to the consumers that have credit."""
+        """Deliver messages to the consumers that are below their prefetch limit."""
 
     @abstractmethod
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None: ...
@@ -131,7 +134,7 @@ class Queue(ABC):
         """Wait for a limited time until the queue's dead letters have been routed. This raises nothing."""
 
     async def flush(self) -> None:  # noqa: B027
-        """Wait until all earlier publishes and settlements through this node have taken effect.
+        """Wait until all earlier publishes, acknowledgements and rejections through this node have taken effect.
 
         The methods below begin with this, so a program that publishes and then counts finds its message.
         """

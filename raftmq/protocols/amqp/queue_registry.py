@@ -175,7 +175,7 @@ class Queues:
         return self._home(key) == queue.home
 
     def consumers(self, key: str) -> int:
-        """Return the number of consumers on all nodes."""
+        """Return the number of consumers of the queue `key`, summed over all nodes."""
         queue = self._leased.get(key) or self.in_memory.get(key)
         return (0 if queue is None else queue.own_consumers()) + self._directory.consumers(key)
 
@@ -183,8 +183,9 @@ class Queues:
         return self.consumers(key) > 0
 
     def _may_have_credit(self, key: str) -> bool:
-        """Return whether a consumer may be able to take a message: a local one has credit, or another node has a
-        consumer."""
+        """Return whether a consumer may be able to take a message: a local one is below its prefetch limit, or another
+        node has a consumer.
+        """
         queue = self._leased.get(key)
         return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
 
@@ -229,7 +230,9 @@ class Queues:
         return queue
 
     async def claim(self, queue: MemoryQueue) -> bool:
-        """Claim the name of a new queue in the cluster. If that fails, remove the queue and return False."""
+        """Reserve the name of a new transient queue across the cluster. If the name is taken, remove the queue and
+        return False.
+        """
         try:
             if not (queue.declared.exclusive and is_generated(queue.key)):
                 await self._gossip.sync()

@@ -79,7 +79,7 @@ def written_record(
     seals: Seals = NO_SEALS,
     is_legacy: bool = False,
 ) -> bytes:
-    """Serialize a message as one record of a ``RecordSet``.
+    """Serialize an AMQP message as one record of the protobuf message ``RecordSet``.
 
     The broker's signature (seal) authenticates a ``user_id`` and a dead letter's origin. Pass `seals` only if the
     former has been verified, and the envelope comes from ``x_death.from_client`` or ``x_death.for_queue``.
@@ -126,8 +126,8 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
 
 
 def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
-    """Convert an AMQP header table to a record's key and headers. Return the type and position information that is
-    needed to convert them back, and their serialized form.
+    """Convert an AMQP header table to a record's key and headers. Return a pair: the value types and entry positions
+    that are needed to rebuild the table, and the serialized key and headers.
     """
     entries = field_tables.entries_of(table)
     if len(field_tables.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
@@ -171,7 +171,9 @@ def _named(name: str) -> bytes:
 
 
 def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, append_time_ms: int = 0) -> Envelope:
-    """Return the envelope of a record in `queue`, whichever protocol wrote it."""
+    """Return the AMQP exchange, routing key and properties with which to deliver a record from `queue`, whichever
+    protocol wrote the record.
+    """
     headers = tuple([(header.name, header.value) for header in record.headers])
     key = record.key if record.HasField("key") else None
     size = sum([len(name) + len(value) + 8 for name, value in headers], len(key or b""))

@@ -115,7 +115,8 @@ class Session(ClientContext):
         return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
 
     def is_secret_name(self, queue: str) -> bool:
-        """Return whether `queue` is exempt from ACL checks because its name is a secret that only its users know.
+        """Return whether `queue` is exempt from ACL checks because it is a transient queue with a random,
+        server-generated name.
 
         That holds for the unguessable names that the server generates for transient queues. It does not hold for
         durable queues, which are topics: every user who may describe topics can list their names.

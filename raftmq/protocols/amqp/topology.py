@@ -87,7 +87,8 @@ class Topology:
     # -- queues ------------------------------------------------------------------------------------------------------
 
     async def queue(self, session: Session, name: str, permission: Permission | None) -> Queue:
-        """Return an existing queue. The owner of an exclusive queue needs no permission.
+        """Look up an existing queue, and check that the client has `permission` on it. The owner of an exclusive queue
+        needs no permission.
 
         If `permission` is the permission to consume a topic, a missing queue group is created.
         """
@@ -106,7 +107,9 @@ class Topology:
         return found
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
-        """Return the topic `key` if it has outlived its deleted AMQP queue, and otherwise None."""
+        """Return the topic `key` if it still exists although the AMQP queue that it stored was deleted, and otherwise
+        None.
+        """
         topic = self._cluster.image.topics.get(key)
         return topic if topic is not None and cross_protocol_queues.was_deleted(topic, GROUP) else None
 
@@ -148,8 +151,9 @@ class Topology:
         await self._wait_for_propagation()
 
     async def _create_group_early(self, session: Session, key: str) -> None:
-        """Create the queue group "amqp" on a topic now, instead of for its first AMQP consumer, if messages could
-        otherwise be deleted once consumers of other protocols have acknowledged them.
+        """Create a topic's AMQP work queue (queue group "amqp") now, instead of when the first AMQP consumer arrives.
+        This is needed if the topic could otherwise delete messages once consumers of other protocols have acknowledged
+        them.
 
         A user who may not consume the queue has no use for a group, and must not make the log grow with one.
         """
@@ -160,7 +164,7 @@ class Topology:
                 await self._join(session, key)
 
     async def _join(self, session: Session, key: str) -> None:
-        """Create the queue group "amqp" on an existing topic, so that AMQP clients can consume it as a queue."""
+        """Make an existing topic consumable as an AMQP queue, by creating its work queue (queue group) "amqp"."""
         if self._topic_without_group(key) is None:
             return
         await self._cluster.catch_up(CATCH_UP_MS)
@@ -177,7 +181,7 @@ class Topology:
         await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
 
     async def _redeclare(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
-        """Recreate a deleted AMQP queue on its former topic, which still exists.
+        """Recreate a deleted AMQP queue whose underlying topic still exists.
 
         The tombstone is removed last. Until then the queue does not exist for clients, so no publish is confirmed
         before each partition knows where the new group starts, and an interrupted declaration is simply repeated.

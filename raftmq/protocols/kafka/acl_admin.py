@@ -57,7 +57,7 @@ class AclHandlers:
         return {"resources": resources}
 
     async def create_acls(self, request: request_types.CreateAcls, _version: int, session: Session) -> Response:
-        """Add the valid bindings of the request, and report each invalid one separately."""
+        """Add the valid ACL bindings of the request, and report each invalid one separately."""
         creations = request.creations or ()
         if session.calls.authorizer is None:
             return {"results": [_NOT_ENFORCED] * len(creations)}
@@ -83,7 +83,9 @@ class AclHandlers:
         return {"results": results}
 
     async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: Session) -> Response:
-        """Delete the bindings that match each filter. A binding is reported for the first filter that matches it."""
+        """Delete the ACL bindings that match each filter. A binding is reported for the first filter that matches
+        it.
+        """
         filters = request.filters or ()
         if session.calls.authorizer is None:
             return {"filter_results": [_NOT_ENFORCED] * len(filters)}
@@ -105,7 +107,7 @@ class AclHandlers:
         return {"filter_results": [{"matching_acls": [binding._asdict() for binding in found]} for found in matched]}
 
     async def _bindings(self, session: Session) -> dict[str, list[AclBinding]]:
-        """Return the bindings of all rules by principal, including rules just added through another node."""
+        """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
         by_principal: dict[str, list[AclBinding]] = {}

@@ -42,7 +42,7 @@ class ResourceType(IntEnum):
 
 
 class PatternType(IntEnum):
-    """How the resource name of a binding or a filter is compared."""
+    """How the resource name of an ACL binding or an ACL filter is compared."""
 
     MATCH = 2
     """In a filter: every binding that applies to the named resource, including wildcards and prefixes."""
@@ -51,7 +51,7 @@ class PatternType(IntEnum):
 
 
 class PermissionType(IntEnum):
-    """Whether a binding allows or denies its operation."""
+    """Whether an ACL binding allows or denies its operation."""
 
     DENY = 2
     ALLOW = 3
@@ -89,7 +89,9 @@ _OPERATIONS: Mapping[Resource, Mapping[int, int]] = {
 
 
 def bindings_of(rule: Rule) -> Iterator[AclBinding]:
-    """Yield the bindings that describe a rule. A rule about exchanges has none, because Kafka has no such resource."""
+    """Yield the Kafka ACL bindings that are equivalent to a raftmq ACL rule. A rule about exchanges has none, because
+    Kafka has no such resource.
+    """
     if rule.resource not in _RESOURCE_TYPES:
         return
     name, pattern = CLUSTER_NAME if rule.resource is Resource.CLUSTER else rule.name, PatternType.LITERAL

@@ -1,4 +1,4 @@
-"""The bit sets in which Kafka reports what a client may do with a topic, a group or the cluster."""
+"""The bit sets in which Kafka reports what a client may do with a topic, a consumer group or the cluster."""
 
 from __future__ import annotations
 

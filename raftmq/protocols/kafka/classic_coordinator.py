@@ -43,8 +43,8 @@ class GroupHandlers:
         self._clearing: set[asyncio.Task[None]] = set()
 
     def load_groups(self) -> None:
-        """Load the groups that this node has taken over as coordinator, so that their members expire even if none
-        reconnects.
+        """Load the consumer groups that this node has taken over as coordinator, so that their members expire even if
+        none reconnects.
 
         Call this periodically.
         """
@@ -92,14 +92,16 @@ class GroupHandlers:
         return group
 
     def forget(self, name: GroupName) -> None:
-        """Drop a group that has moved or was deleted. Its pending requests fail with NOT_COORDINATOR."""
+        """Unload a consumer group that was deleted or has moved to another coordinator. Its pending requests fail with
+        NOT_COORDINATOR.
+        """
         if (found := self._groups.pop(name, None)) is not None:
             found.end(GroupError(ErrorCode.NOT_COORDINATOR))
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
 
     def _watch(self, name: GroupName) -> None:
-        """Set a timer for the next session or rebalance timeout of the group."""
+        """Set a timer for the next session or rebalance timeout of the consumer group."""
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
         group = self._groups.get(name)
@@ -129,7 +131,7 @@ class GroupHandlers:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
 
     async def _clear(self, name: GroupName, group: ClassicGroup) -> None:
-        """Record in the log that the group is empty.
+        """Record in the coordinator's log that the consumer group is empty.
 
         If that fails, the next request reloads the members, and they expire again.
         """
@@ -139,7 +141,9 @@ class GroupHandlers:
             del self._groups[name]
 
     async def _save(self, name: GroupName, group: ClassicGroup) -> None:
-        """Write the membership to the coordinator's log if it has changed. This can raise RaftmqError."""
+        """Write a consumer group's membership to the coordinator's log if it has changed. This can raise
+        RaftmqError.
+        """
         if self._coordinators.image.cluster_version < KAFKA:
             return
         members, known = to_log(group), self._coordinators.known(name)

@@ -32,7 +32,7 @@ FIRST_JOIN_S = 0.5
 
 
 class State(Enum):
-    """The state of a group. The values are the names that Kafka tools show."""
+    """The state of a classic consumer group. The values are the names that Kafka tools show."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
@@ -99,7 +99,9 @@ class ClassicGroup:
         self._promised[member_id] = now + session_s
 
     def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[JoinResult]:
-        """Join a member, and return a future that completes with the rebalance. This can raise GroupError."""
+        """Add a member to the consumer group, and return a future that completes with the rebalance. This can raise
+        GroupError.
+        """
         known = self.members.get(member.member_id)
         if known is None and member.instance_id is not None:
             known = self._of_instance(member.instance_id)
@@ -188,7 +190,9 @@ class ClassicGroup:
     # -- time --------------------------------------------------------------------------------------------------------
 
     def deadline(self) -> float | None:
-        """Return when ``advance`` must be called next, or None if there is no need."""
+        """Return the time of the consumer group's next session or rebalance timeout, or None if there is none.
+        ``advance`` must be called then.
+        """
         ends = [member.last_seen_at + member.session_s for member in self.members.values() if not self._waits(member)]
         ends += self._promised.values()
         if self.state is State.JOINING:
@@ -336,7 +340,7 @@ def _chosen_protocol(members: Collection[ClassicMember]) -> str:
 
 
 def to_log(group: ClassicGroup) -> ClassicMembers | None:
-    """Serialize the membership for the coordinator's log. Return None for an empty group."""
+    """Serialize a consumer group's membership for the coordinator's log. Return None for an empty group."""
     if not group.members:
         return None
     message = groups_pb2.ClassicGroup(
@@ -360,8 +364,9 @@ def to_log(group: ClassicGroup) -> ClassicMembers | None:
 
 
 def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
-    """Restore the group from the state that the previous coordinator logged. Each member gets a full session
-    timeout."""
+    """Restore a consumer group from the state that the previous coordinator logged. Each member gets a full session
+    timeout.
+    """
     message = groups_pb2.ClassicGroup.FromString(members.content)
     group = ClassicGroup(message.generation, message.protocol_type, message.protocol, message.leader, State.STABLE)
     for member in message.members:

@@ -146,7 +146,9 @@ def _is_due(parts: Sequence[_Part], least: int) -> bool:
 
 
 async def _read_all(parts: Sequence[_Part], max_bytes: int, session: Session) -> None:
-    """Read the partitions one by one, so that a request for hundreds gets no more concurrency than others."""
+    """Read a Fetch request's partitions one by one, so that a request for hundreds of partitions gets no more
+    concurrency than other requests.
+    """
     left = max_bytes - sum(part.size for part in parts)
     for part in parts:
         before = part.size

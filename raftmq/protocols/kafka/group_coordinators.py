@@ -45,7 +45,7 @@ def authorized_group(method: Rpc[RequestT, Any], request: RequestT, session: Ses
 
 
 def authorized_member(group: str, session: Session) -> GroupName:
-    """Authorize the client as a member of `group`, and return the group."""
+    """Check that the client may be a member of the consumer group `group`, and return the group's name."""
     return authorized_group(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
 
 
@@ -96,7 +96,7 @@ class GroupCoordinators:
             raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS) from None
 
     async def change(self, name: str, change: Change) -> None:
-        """Write a change of the group to the coordinator's log. This can raise RaftmqError."""
+        """Write a change of the consumer group to the coordinator's log. This can raise RaftmqError."""
         at = self.group_id(name)
         assert at is not None, "this node coordinated it a moment ago"
         await self.local.change(at, name, change, CHANGE_WITHIN_MS)

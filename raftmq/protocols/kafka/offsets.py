@@ -290,7 +290,9 @@ class OffsetHandlers:
 
 
 def _refused_code(reason: str, stale: ErrorCode) -> ErrorCode:
-    """Return the code for a rejected offset, whose topic or partition is missing or no longer belongs to the member."""
+    """Return the Kafka error code for a rejected offset commit, whose topic or partition is missing or no longer
+    belongs to the member.
+    """
     if reason == StaleMember.reason:
         return stale
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if reason.startswith("UNKNOWN_") else ErrorCode.INVALID_REQUEST

@@ -133,8 +133,8 @@ class RecordHandlers:
         return appended
 
     def _fill(self, produce: broker_pb2.ProduceRequest, batch: types_pb2.RecordBatch) -> None:
-        """Put a Kafka record batch into the broker request `produce`. It is converted to raftmq's format unless all
-        nodes can read Kafka's.
+        """Put a Kafka record batch into the broker request `produce`. It is converted to raftmq's record format unless
+        all nodes support Kafka's.
 
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
         others.
@@ -260,8 +260,8 @@ async def each_partition(
 
 
 def _is_plain(record: types_pb2.Record) -> bool:
-    """Return whether a Kafka record can safely be passed on as a native raftmq record: it has no headers, and its
-    timestamp is in raftmq's range. Kafka's limits on both are looser.
+    """Return whether a Kafka record certainly fits raftmq's stricter limits on native records: it has no headers, and
+    its timestamp is in the supported range.
     """
     return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
 

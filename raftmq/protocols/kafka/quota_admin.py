@@ -62,7 +62,7 @@ class QuotaHandlers:
     async def alter_client_quotas(
         self, request: request_types.AlterClientQuotas, _version: int, session: Session
     ) -> Response:
-        """Change the rates that each entry names, and keep the other limits of its quota."""
+        """Handle AlterClientQuotas: change the rates that each entry names, and keep the quota's other limits."""
         results: list[Response] = []
         quotas: dict[str, admin_pb2.Quota] | None = None
         async for entry in in_turn(request.entries or ()):
@@ -90,7 +90,7 @@ class QuotaHandlers:
 
 
 def _entity_types(session: Session) -> tuple[str, ...]:
-    """Return the entity types to which this cluster can charge quotas, with the usual one first."""
+    """Return the Kafka quota entity types (user or client id) that this cluster supports, with the usual one first."""
     return (CLIENT_ID, USER) if session.calls.authorizer is None else (USER,)
 
 

@@ -98,7 +98,7 @@ class ReassignmentHandlers:
 
 
 async def _move(topic: str, partition: PartitionRecord, nodes: Sequence[int], session: Session) -> Response:
-    """Start the replica move after which the partition is on `nodes`, unless it is there or on its way already."""
+    """Start reassigning a partition's replicas to `nodes`, unless they are already there or are being moved there."""
     wanted, present = set(nodes), {int(replica.node) for replica in partition.replicas}
     if len(wanted) < len(nodes) or min(wanted, default=0) < 1:
         return _error(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "the replicas must be distinct node ids")

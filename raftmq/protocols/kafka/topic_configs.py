@@ -86,7 +86,9 @@ def has_time_of_append(kafka_settings: str) -> bool:
 
 
 def timestamp_ahead_ms(kafka_settings: str) -> int:
-    """Return the most by which the timestamp of a record is expected to exceed its append time."""
+    """Return the maximum number of milliseconds by which a record's timestamp is expected to be ahead of its append
+    time, according to the topic's Kafka configs.
+    """
     text = kept(kafka_settings).get(TIMESTAMP_AHEAD, "")
     return int(text if text.isdecimal() else STORED[TIMESTAMP_AHEAD].default or 0)
 

@@ -197,7 +197,8 @@ def default_policy(cluster: ClusterConfig) -> TopicPolicy:
 
 
 def warn_of_two_replicas(topic: str, replicas: int, configs: Mapping[str, str | None]) -> None:
-    """Log a warning if a client asks for a topic of two replicas that accepts writes with one of them.
+    """Log a warning if a client asks for a topic with two replicas and ``min.insync.replicas=1``, because Raft needs
+    both replicas for a majority.
 
     A response has no place for a warning, and an error would stop applications that work while all nodes are up.
     """

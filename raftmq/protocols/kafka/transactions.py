@@ -42,7 +42,9 @@ class Producer(Protocol):
 
 
 def transaction_of(name: str | None, producer: Producer, *, enlisted: bool = False) -> types_pb2.Transaction:
-    """Build the reference to the transaction `name`. Raise ValueError if the producer id or epoch is out of range."""
+    """Build the protobuf message that identifies a transaction by its transactional id `name`, producer id and epoch.
+    Raise ValueError if the producer id or epoch is out of range.
+    """
     return types_pb2.Transaction(
         id=name or "", producer_id=producer.producer_id, producer_epoch=producer.producer_epoch, enlisted=enlisted
     )

@@ -34,7 +34,9 @@ class _Rejection(NamedTuple):
 
 
 class UnknownProducers:
-    """Remembers the lowest rejected sequence of each unknown producer. The caller passes the time in seconds."""
+    """Remembers the lowest rejected sequence number of each idempotent producer that a partition has no state for. The
+    caller passes the time in seconds.
+    """
 
     def __init__(self) -> None:
         self._lowest: dict[ProducerKey, _Rejection] = {}

@@ -66,7 +66,9 @@ NAMES = frozenset(
 
 @frozen
 class Queue:
-    """The metadata of an SQS queue at one moment: its topic, its queue group and its stored SQS attributes."""
+    """A snapshot of an SQS queue's metadata: the topic that stores its messages, the work queue (queue group) that
+    delivers them, and its SQS attributes.
+    """
 
     topic: TopicRecord
     group: QueueGroupRecord
@@ -78,7 +80,7 @@ class Queue:
 
     @property
     def settings(self) -> QueueSettings:
-        """The queue group settings that implement the SQS attributes, without the effect of policies.
+        """The raftmq queue settings that implement the SQS attributes, without the effect of policies.
 
         Ignoring policies lets a client repeat CreateQueue with the same attributes.
         """
@@ -124,7 +126,7 @@ def name_in_arn(arn: object) -> str:
 
 
 def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
-    """Return the default queue group settings of a new SQS queue, before its attributes are applied.
+    """Return the default raftmq queue settings of a new SQS queue, before its attributes are applied.
 
     `is_own` means that its topic is created for it; an existing topic keeps its retention.
     """
@@ -185,7 +187,8 @@ def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mappi
 def changed(
     settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
 ) -> tuple[QueueSettings, Label]:
-    """Apply the SQS attributes `given`, and return the new queue group settings and stored SQS metadata (`label`).
+    """Apply the SQS attributes `given`. Return the new raftmq queue settings, and the new `label`, which stores the
+    attributes that have no raftmq setting.
 
     The result is in the form that `cluster_version` supports. Raise SqsError if an attribute is invalid.
     """

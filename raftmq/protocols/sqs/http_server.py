@@ -167,8 +167,8 @@ class HttpServer:
         return Connection(self)
 
     def mark_busy(self, connection: Connection) -> None:
-        """Record that a connection has sent an authenticated request, which protects it from being closed to admit a
-        new connection.
+        """Record that a connection has sent an authenticated request, so that it is not evicted when the listener
+        reaches its connection limit.
         """
         self.connections.mark_busy(connection)
         self._busy.add(connection)

@@ -177,7 +177,7 @@ async def _moved(session: Session, source: Queue, move: Move) -> int:
 
 
 async def _end(session: Session, source: Queue, move: Move, status: str, failure: str = "") -> int:
-    """End the task unless it has already ended, and return the number of messages moved."""
+    """End the message move task unless it has already ended, and return the number of messages moved."""
     moved = await _moved(session, source, move)
     last = move.model_copy(update={"status": status, "moved": moved, "failure": failure, "seal": ""})
 
@@ -228,7 +228,7 @@ class Mover:
         )
 
     async def _carry_out(self, name: str, task: str) -> None:
-        """Run a task until it ends or this node loses the leadership."""
+        """Run a message move task until it ends, or until this node is no longer the source queue's leader."""
         run = _Run(self._context)
         try:
             while (found := self._due(name)) is not None and found[1].id == task:

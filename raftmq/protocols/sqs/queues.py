@@ -73,7 +73,7 @@ async def create_queue(session: Session, params: Json) -> Json:
 def _first(
     session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str], defaults: QueueSettings
 ) -> tuple[QueueSettings, Label]:
-    """Return the queue group settings and stored SQS metadata of a new queue with these attributes and tags."""
+    """Translate a new SQS queue's attributes and tags to its raftmq queue settings and its stored SQS metadata."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
     settings, label = attributes.changed(defaults, label, given, _version(session))
@@ -86,7 +86,7 @@ def _is_fifo(given: Mapping[str, str]) -> bool:
 
 
 async def _create(session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
-    """Create a topic with one partition, led by this node.
+    """Create an SQS queue as a topic with one partition, whose leader is this node.
 
     An SQS client uses one endpoint, so nothing has to be forwarded. `despite_absent_nodes` is for a controller that
     still runs an older release.
@@ -152,7 +152,8 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
 
 
 async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
-    """If a new queue starts at the end of its topic, wait until every partition has fixed that start offset.
+    """If a new queue skips its topic's existing messages, wait until every partition has recorded the offset at which
+    the queue starts.
 
     A message that was sent before that would be skipped.
     """
@@ -197,7 +198,7 @@ async def delete_queue(session: Session, params: Json) -> Json:
 
 
 async def purge_queue(session: Session, params: Json) -> Json:
-    """Handle PurgeQueue by moving the queue group's position to the end of the topic. Unlike raftmq's Purge, this also
+    """Handle PurgeQueue by moving the queue's read position to the end of the topic. Unlike raftmq's Purge, this also
     removes the messages in flight, and makes a FIFO queue forget its deduplication ids.
     """
     queue = await session.queue(params)
@@ -315,7 +316,7 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
 
 
 async def set_queue_attributes(session: Session, params: Json) -> Json:
-    """Handle SetQueueAttributes: update the queue group's settings, and then the stored SQS metadata. Each write is
+    """Handle SetQueueAttributes: update the raftmq queue settings, and then the stored SQS metadata. Each write is
     conditional on the version that was read.
 
     Everything is validated first.

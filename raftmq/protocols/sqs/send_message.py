@@ -148,7 +148,7 @@ def outgoing(
 
 
 def _own_delay_ms(queue: Queue, delay_s: int | None) -> int:
-    """Return the delivery delay to write into a record, or 0 to use the queue group's default delay.
+    """Return the delivery delay to write into a record, or 0 to use the queue's default delay.
 
     A DelaySeconds of 0 overrides that default with a time in the past, so that the message is due at once even if the
     leader's clock is slightly behind.

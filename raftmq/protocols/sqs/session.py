@@ -1,4 +1,4 @@
-"""The client context of an SQS or SNS request, with access to queues and their stored SQS metadata (labels).
+"""The client context of an SQS or SNS request, with access to queues and their stored SQS attributes.
 
 Calls are made as the client's user, so ACLs, quotas and the audit log apply as they do for gRPC.
 """
@@ -71,8 +71,8 @@ class Session(ClientContext):
         return self.context.is_closing
 
     def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
-        """Make one attempt at a broker call. If this node leads the partition, skip the timer that would watch for a
-        leader change.
+        """Make one attempt at a broker call. A call to a remote partition leader is watched for a leader change, but a
+        call to this node is not.
         """
         is_local = group is not None and self.context.view.local_partitions.leads(group)
         return super()._attempt(name, request, context, None if is_local else group)
@@ -106,7 +106,7 @@ class Session(ClientContext):
         return found
 
     async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
-        """Update the queue's stored SQS attributes, tags or move tasks (its label) by applying the function `change`.
+        """Update the queue's stored SQS attributes, tags or move tasks by applying the function `change`.
 
         After a concurrent update it is applied again to the new label, so no update is lost. If a response was lost, it
         may be applied to its own result. This can raise SqsError or RaftmqError.

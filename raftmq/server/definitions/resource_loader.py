@@ -193,7 +193,9 @@ def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Res
 
 
 def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
-    """Yield a topic and its queue groups. A new topic is created with its groups, so that they miss no record."""
+    """Yield the resources that create a topic and its work queues (queue groups). A new topic is created together with
+    them, so that they miss no record.
+    """
     check_name(name)
     request = admin_pb2.CreateTopicRequest(name=name, partitions=topic.partitions, replication_factor=topic.replicas)
     # The cluster's default retention must not delete dead letters.

@@ -1,4 +1,4 @@
-"""The cluster as the caller of one management API request may see it."""
+"""The view of the cluster that one management API request gets, limited by its caller's permissions."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class ApiError(Exception):
 
 @frozen
 class ClusterView:
-    """The caller, query and cluster metadata of one management API request. The metadata (`image`) is unfiltered, so
-    code that reads it must check the caller's permissions with ``client.sees``.
+    """The caller, query and cluster metadata of one management API request. The metadata image (`image`) is unfiltered,
+    so code that reads it must check the caller's permissions with ``client.sees``.
     """
 
     parts: NodeParts

@@ -22,7 +22,8 @@ _dumps = partial(json.dumps, separators=(",", ":"), default=str)
 
 
 async def listed(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
-    """Return the rows as a list or, if the query names a page, as that page with its counts.
+    """Sort the objects of a list endpoint as the query asks, and return all of them or, if it has a ``page`` parameter,
+    that page of results with its counts.
 
     As in RabbitMQ, the name filter applies only to pages. Raises InvalidArgument or ApiError.
     """
@@ -57,7 +58,7 @@ def _number(query: Mapping[str, str], name: str, default: int, most: int) -> int
 
 
 async def _filtered(rows: list[Row], text: str, *, is_regex: bool) -> list[Row]:
-    """Return the rows whose name contains `text`, or matches it as a regular expression. Case is ignored."""
+    """Return the listed objects whose name contains `text`, or matches it as a regular expression. Case is ignored."""
     if not is_regex:
         return [row for row in rows if text.lower() in row.get("name", "").lower()]
     try:

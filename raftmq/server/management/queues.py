@@ -29,8 +29,8 @@ DOWN = "down"
 
 
 async def list_queues(view: ClusterView) -> list[Row] | Row:
-    """List the queues. A page that is filtered by name fails if a queue's message counts are unavailable, because an
-    autoscaler would otherwise compute too low a total.
+    """List the queues. A paginated request with a name filter fails if a queue's message counts are unavailable,
+    because an autoscaler would otherwise compute too low a total.
     """
     found = await listed(await queue_rows(view), view.query)
     if isinstance(found, dict) and view.query.get("name"):

@@ -43,8 +43,8 @@ def _matching(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], 
 
 
 def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
-    """Return a handler for a list endpoint. It keeps the rows whose `fields` equal the URL's path parameters, and whose
-    other fields have the values in `fixed`.
+    """Return a handler for a list endpoint. It returns the objects whose `fields` equal the URL's path parameters, and
+    whose other fields have the values in `fixed`.
     """
 
     async def handle(view: ClusterView, *names: str) -> object:

@@ -108,8 +108,7 @@ def _as_bound(binding: Binding) -> tuple[str, Row]:
 
 
 def _header_value(value: bytes) -> object:
-    """Decode a value in a stored binding of a headers exchange, which ``declarations.comparable`` has encoded, for the
-    JSON response.
+    """Decode a header value from a stored binding of a headers exchange, for the JSON response.
 
     A header without a value becomes "undefined", as in RabbitMQ's exports.
     """

@@ -73,7 +73,7 @@ class Pages:
     def _admitted(
         self, page: Callable[[web.Request], Awaitable[web.Response]]
     ) -> Callable[[web.Request], Awaitable[web.Response]]:
-        """Wrap `page` so that only authorized clients get it."""
+        """Wrap the HTTP handler `page` so that it answers only authorized clients."""
 
         async def respond(request: web.Request) -> web.Response:
             error = await self._rejection(request)

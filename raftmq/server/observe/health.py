@@ -113,7 +113,9 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
 
 
 def _halted(halted: tuple[tuple[str, str], ...]) -> str:
-    """Describe the first few halted replicas. Only the first one's reason is given, because they usually share it."""
+    """Describe the first few replicas that have stopped after an error. Only the first one's reason is given, because
+    they usually share it.
+    """
     names = ", ".join(name for name, _ in halted[:HALTED_NAMED])
     more = f" and {len(halted) - HALTED_NAMED} more" if len(halted) > HALTED_NAMED else ""
     return (

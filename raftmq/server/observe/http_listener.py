@@ -1,4 +1,4 @@
-"""The node's HTTP listener. It is open from before the disk is opened until after it is closed.
+"""The node's HTTP listener. It starts before the node opens its storage, and stops after the storage is closed.
 
 The pages are loaded for the first client, because aiohttp and the Prometheus library take 15 MB, and a third as long to
 import as everything else.
@@ -62,7 +62,7 @@ class HttpFrontEnd(FrontEnd):
             self._pages.close()
 
     def _build_pages(self) -> Pages:
-        """Import and build the pages. This would block the event loop for too long, so it runs on a thread."""
+        """Import and build the HTTP handlers. This would block the event loop for too long, so it runs on a thread."""
         from raftmq.server.observe.endpoints import Pages
 
         further, api = (None if load is None else load() for load in (self._further, self._api))

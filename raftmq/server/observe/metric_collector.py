@@ -224,7 +224,7 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
 
 def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     """Return (topic, partition, min_in_sync_replicas) of a Raft group, or None if it was deleted. The minimum is 0 for
-    the metadata group, which stores no records.
+    the controller's Raft group, which stores no records.
     """
     if group == CONTROLLER_GROUP:
         return CONTROLLER_TOPIC, 0, 0

@@ -1,4 +1,5 @@
-"""Monotonic counters, computed from counts that appear and disappear with replicas and leaderships.
+"""Monotonic Prometheus counters, computed from per-replica counts that restart when a replica is closed or loses its
+leadership.
 
 Prometheus treats a decrease as a counter reset, and would count the whole remaining value again.
 """
@@ -52,8 +53,8 @@ class Outcomes:
         self._now: dict[GroupId, _Reading] = {}
 
     def read(self, replica: Replica, queues: Mapping[QueueId, tuple[Place, Sequence[int]]]) -> None:
-        """Add the growth of a partition's queue group counters since the last scrape to the totals. This node must lead
-        the partition. `queues` has the topic, the name and the counters of each queue group.
+        """Add the increase in a partition's message outcome counters since the last scrape to the totals. This node
+        must lead the partition. `queues` has the topic, name and counters of each of its work queues (queue groups).
         """
         term = replica.node.term
         last_term, last = self._last.get(replica.id, (None, {}))
@@ -69,7 +70,8 @@ class Outcomes:
         self._now[replica.id] = term, now
 
     def totals(self, places: Collection[Place]) -> Mapping[Place, Sequence[int]]:
-        """End a metrics scrape, and return each queue group's message totals by outcome, in the order of `OUTCOMES`.
+        """End a metrics scrape, and return the message totals of each work queue (queue group) by outcome, in the order
+        of `OUTCOMES`.
 
         Call this after reading all partitions that this node leads.
 

@@ -84,7 +84,7 @@ class NodeParts:
 
 
 def _halted(node_core: NodeCore) -> Iterator[tuple[str, str]]:
-    """Yield the names of halted replicas, and why they are halted."""
+    """Yield the name of each replica that has stopped after an error, with the reason."""
     topics = node_core.controller.image.groups
     is_given_up = bool(node_core.recovery.trouble)  # then all replicas are halted, and a restart would not help
     for number, group in sorted(node_core.replicas.groups.items()):

@@ -1,4 +1,6 @@
-"""Collects the metrics of queue groups, summed over a topic's partitions, and checks that their counts add up."""
+"""Collects the metrics of work queues (queue groups), summed over a topic's partitions, and checks that their counts
+add up.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ _OUTCOME_LABELS = tuple(outcome.name.lower() for outcome in OUTCOMES)
 
 
 class Levels(NamedTuple):
-    """The gauge values of a queue group, for one partition or summed over several.
+    """The gauge values of a work queue (queue group), for one partition or summed over several.
 
     The first fields count the messages in each state, in the order of `STATES`.
     """
@@ -42,9 +44,11 @@ class Levels(NamedTuple):
 
 
 def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
-    """Collect the metrics of all queue groups on this node. This must run on the event loop, between applying two log
-    entries, so that a group's numbers are consistent. It costs microseconds for each group of a replica, however many
-    records the group has."""
+    """Collect the metrics of all work queues (queue groups) on this node.
+
+    This must run on the event loop, between applying two log entries, so that a queue's numbers are consistent. It
+    costs microseconds for each queue of a replica, however many records the queue has.
+    """
     image, held = node_core.controller.image, 0
     sums, violations = dict[Place, Levels](), dict[Place, int]()
     for group_id, replica in node_core.replicas.groups.items():
@@ -82,8 +86,8 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
 
 
 def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
-    """Read the gauges of a queue group. `unseen` is the number of messages that the group has not yet read from the
-    log.
+    """Read the gauges of a work queue (queue group). `unseen` is the number of messages that it has not yet read from
+    the log, and `log_tick` is the current time according to the log's timestamps.
     """
     hidden, until = group.counters[QueueCounter.HIDDEN], group.breaker_until
     return Levels(

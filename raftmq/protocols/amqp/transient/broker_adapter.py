@@ -1,4 +1,6 @@
-"""Gives the other protocols access to transient queues, as ``node.broker.exchange_routing.TransientQueues``."""
+"""Lets publishers of other protocols reach transient AMQP queues, by implementing the broker's ``TransientQueues``
+interface.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +96,9 @@ class TransientQueueBridge:
     def _messages(
         self, exchange: str, routing_key: str, records: Sequence[types_pb2.Record], now_ms: int
     ) -> list[tuple[Envelope, types_pb2.Record]]:
-        """Return the records that have not expired, each with the envelope of a message published to `exchange`."""
+        """Convert records to AMQP messages published to `exchange`, as (envelope, record) pairs. Expired records are
+        skipped.
+        """
         known = self._context.cluster.image.exchanges.get(exchange)
         route = route_of(local_name(exchange) if known is None else exchange_of(known).name, routing_key)
         messages = []

@@ -52,7 +52,7 @@ class _Copy:
 
 
 def binding_text(exchange: str, binding: Binding) -> str:
-    """Serialize a binding for the directory, leaving out the queue that it leads to."""
+    """Serialize a transient queue's binding, without its destination queue, for gossip to the other nodes."""
     headers = [[name, value.hex()] for name, value in binding.headers]
     return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
 
@@ -157,8 +157,8 @@ class Directory:
     def merge(
         self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
     ) -> bool:
-        """Update the local copy of another node's directory entries. `facts` holds all its entries if `since` is None,
-        and otherwise the changes after version `since`.
+        """Update the local copy of another node's transient queues, bindings and consumer counts. `facts` holds all its
+        entries if `since` is None, and otherwise the changes after version `since`.
 
         Return False, and merge nothing, if earlier changes are missing. Updates may be duplicated or reordered. Each
         fact carries its whole value, so an update that begins before the known version is harmless, and one that ends

@@ -27,8 +27,9 @@ _NAME_BYTES = 8
 
 
 class _RemoteConsumer:
-    """A proxy for all consumers that one peer node has on a local transient queue. The lease token of each message that
-    it holds is its random `name` followed by a number.
+    """A proxy for all consumers that one peer node has on a local transient queue.
+
+    The lease token of each message that it holds is its random `name` followed by a number.
     """
 
     is_exclusive = False
@@ -71,7 +72,9 @@ class _RemoteConsumer:
         self._resume()
 
     def _resume(self) -> None:
-        """Rejoin the queue's round-robin order. In each turn, the peer gets one message for each of its consumers."""
+        """Put the peer node back into the queue's round-robin delivery order. In each turn, the peer gets one message
+        for each of its consumers.
+        """
         self.queue.consumers.resume(self, is_next=self._numbers % self._weight > 0)
 
     def set_demand(self, demand: Demand) -> None:
@@ -210,7 +213,7 @@ class RemoteQueueServer:
                 raise Unimplemented(f"this node does not support queue operation {call.call}")
 
     def _settle(self, settlement: Settlement, tokens: list[bytes]) -> int:
-        """Settle messages, and return how many of their leases had expired."""
+        """Acknowledge, reject or requeue messages, and return how many of their leases had expired."""
         found: dict[MemoryQueue, list[Message]] = {}
         late = 0
         for token in tokens:

@@ -161,7 +161,9 @@ def _checked_text(name: str, value: str) -> str:
 
 
 def _default_policy(arn: str) -> str:
-    """Return the policy of a topic that has none. SNS always reports one, and Terraform fails without it."""
+    """Return the access policy of an SNS topic that has none. SNS always reports one, and Terraform fails without
+    it.
+    """
     statement = {
         "Sid": "__default_statement_ID",
         "Effect": "Allow",
@@ -175,7 +177,7 @@ def _default_policy(arn: str) -> str:
 
 @lru_cache(1_024)
 def topic_label(label: str) -> TopicLabel:
-    """Parse an SNS topic's attributes from the text that is stored with its exchange (the label).
+    """Parse an SNS topic's attributes from `label`, the free-form text field of the exchange that implements the topic.
 
     Text that holds no valid SNS attributes gives a standard topic with the defaults.
     """
@@ -238,7 +240,8 @@ RAW = SubscriptionLabel.model_construct(is_raw=True)
 
 @lru_cache(4_096)
 def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
-    """Parse the subscription attributes stored in a binding's label, and compile the filter policy.
+    """Parse the subscription attributes from `label`, the free-form text field of the binding that implements the
+    subscription, and compile the filter policy.
 
     Raise SqsError if it is unreadable, because it may hold a filter.
     """

@@ -85,8 +85,9 @@ class Policy:
 
 
 def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
-    """Return the values of `key` in a document. Dotted keys such as "key.a" count as one more object nested under
-    `key`."""
+    """Return the values of `key` in a JSON document, for filter matching. A dotted key such as {"key.a": 1} is treated
+    as {"key": {"a": 1}}.
+    """
     prefix = key + "."
     dotted = {name[len(prefix) :]: value for name, value in document.items() if name.startswith(prefix)}
     value = document.get(key, [])

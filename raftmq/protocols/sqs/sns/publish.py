@@ -89,7 +89,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
 
 
 async def _topic(session: Session, name: str) -> ExchangeRecord:
-    """Authorize the publish, and return the topic.
+    """Check that the client may publish to the SNS topic `name`, and return the exchange that implements it.
 
     If it has no subscriptions, first catch up with the controller, in case one was just added.
     """
@@ -140,7 +140,9 @@ def _can_be_full(image: MetadataImage, name: str) -> bool:
 
 
 def _raw_record(message: Message) -> types_pb2.Record:
-    """Return the body and the attributes of a message as a record for transient AMQP queues."""
+    """Convert an SNS message to a raw record (its body, with its attributes as headers) for delivery to transient AMQP
+    queues.
+    """
     headers = [
         types_pb2.Header(
             name=name, value=one["StringValue"].encode() if "StringValue" in one else b64decode(one["BinaryValue"])
@@ -159,7 +161,9 @@ def _queue(image: MetadataImage, name: str) -> Queue:
 
 
 def _headers(message: Message) -> Headers:
-    """Convert SNS message attributes to headers, on which bound exchanges route. SNS messages have no routing key."""
+    """Convert SNS message attributes to headers for routing by any headers exchanges that are bound to the topic. SNS
+    messages have no routing key.
+    """
     return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
 
 

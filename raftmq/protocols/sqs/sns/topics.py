@@ -97,7 +97,8 @@ async def create_topic(session: Session, params: Json) -> Json:
 
 
 def _stored(session: Session, label: TopicLabel) -> str:
-    """Serialize an SNS topic's attributes as the text that is stored with its exchange (the label).
+    """Serialize an SNS topic's attributes for the free-form text field (`label`) of the exchange that implements the
+    topic.
 
     Raise ClusterTooOld if some node would ignore one of them.
     """

@@ -159,7 +159,8 @@ class _AccessPlanner:
             self._add(user, Resource.GROUP, GROUP, READ | ALTER)
 
     def _rule_names(self, permission: Permission, verb: str) -> tuple[list[str], list[str]]:
-        """Return the names and prefixes to allow for one pattern of a permission, and the prefixes to deny.
+        """Translate one regular expression of a RabbitMQ permission (configure, read or write) to ACL resource names.
+        Return the names and prefixes to allow, and the prefixes to deny.
 
         The prefix ``app_`` also matches ``app_x40_host``, the broker's name for ``app@host``, so ``app_x`` is denied.
         If that would deny a name that the pattern is known to match, the prefix is replaced by the known names.
@@ -213,7 +214,7 @@ def _escaped_prefix(vhost: VirtualHost, prefix: str) -> str:
 
 
 def _may_alter_group(permission: Permission) -> bool:
-    """Return whether the user may delete and consume every queue that it can see through this permission.
+    """Return whether a RabbitMQ permission lets its user delete and consume every queue that it makes visible.
 
     Only then does `alter` on the group "amqp", which applies to all visible queues, allow nothing new.
     """

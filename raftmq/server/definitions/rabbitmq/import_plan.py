@@ -65,7 +65,7 @@ class Queue:
 
     @property
     def by_policy(self) -> dict[str, Any]:
-        """The queue group settings that RabbitMQ policies override."""
+        """The raftmq queue settings that RabbitMQ policies override."""
         own = asdict(group_settings(self.declared, self.vhost))
         governed = asdict(group_settings(self.governed, self.vhost))
         return {name: value for name, value in governed.items() if value != own[name]}
@@ -101,11 +101,13 @@ class Plan:
         return MetadataImage(ranked_policies=index_policies(self.policies))
 
     def policy_of(self, name: str, kind: str) -> AppliedPolicy | None:
-        """Return the plan's policies that apply to an exchange, or to a queue of the type `kind`."""
+        """Return the imported RabbitMQ policies that apply to an exchange, or to a queue of the type `kind`."""
         return matching(self._image, self.vhost.prefix, name, kind)
 
     def leave_policies_to_cluster(self) -> None:
-        """Remove the effects of the policies from the queues and exchanges, because the cluster applies them."""
+        """Undo the effects of RabbitMQ policies on the queues and exchanges to import, because the cluster will apply
+        the imported policies itself.
+        """
         self.queues = {key: replace(queue, governed=queue.declared) for key, queue in self.queues.items()}
         self.left_out.pop(("keys of policies", _NO_ALTERNATE), None)
         for key, exchange in self.exchanges.items():
@@ -133,7 +135,9 @@ def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> lis
 
 
 def default_destination(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
-    """Return the virtual host for the objects that name none, as in the export of a single virtual host."""
+    """Return the virtual host into which to import objects that have no ``vhost`` field, as in RabbitMQ's export of a
+    single virtual host.
+    """
     return vhosts.get("/") or next(iter(vhosts.values()))
 
 

@@ -21,7 +21,8 @@ ALREADY_ALTERS = (
 
 
 def limit_purging(plan: AccessPlan, present: Iterable[Rule]) -> None:
-    """Remove from `plan`, and report, the rules that would let a user alter a queue that it may not read and delete.
+    """Remove from the import `plan`, and report, the ACL rules that would let a user alter, and so purge, a queue that
+    it may not read and delete.
 
     `present` are the rules of the cluster, which an import never removes.
     """
@@ -53,7 +54,7 @@ def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
 
 
 def _only_alters(rules: Rules, user: str, queue: str) -> bool:
-    """Return whether the user has `alter` permission on a queue's group, but lacks `read` or `delete` on the queue."""
+    """Return whether the ACLs let the user alter, and so purge, an AMQP queue on which it lacks `read` or `delete`."""
     allowed = rights(rules, user, Resource.TOPIC, queue)
     may_alter = allowed & DESCRIBE and rights(rules, user, Resource.GROUP, GROUP) & ALTER
     return bool(may_alter) and allowed & (READ | DELETE) != READ | DELETE
