@@ -116,7 +116,11 @@ class ClientContext:
             and not self.sees(Resource.GROUP, group)
             and self.sees(Resource.TOPIC, request.topic)
         ):
-            raise PermissionDenied(f"{self.caller} has no permission on group {group!r}", field="group")
+            raise PermissionDenied(
+                f"{self.caller} has no permission on group {group!r}, the queue group through which this "
+                "protocol's clients consume: add an ACL rule for it",
+                field="group",
+            )
 
     def sees(self, resource: Resource, name: str) -> bool:
         """Return whether the client may know that this resource exists."""

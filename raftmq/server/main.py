@@ -155,8 +155,8 @@ class Node:
             self._has_lost_history = True
             await regain(config, self._formation, self._me, store, self._identify, self._waiting)
             raise HistoryLost(
-                "the disk has lost data and is now marked as suspect: its replicas may lack entries that they "
-                "acknowledged"
+                "the disk was restored from an older copy, so its replicas may lack entries that they acknowledged: "
+                "the node restarts and catches up from the others"
             )
         observed.formation = self._formation
         peers.join_cluster(self._formation.cluster_id)

@@ -223,7 +223,10 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
     try:
         resource = Resource(rule.resource)
     except ValueError:
-        raise InvalidArgument(f"unknown resource {rule.resource}", field=f"{field}.resource") from None
+        raise InvalidArgument(
+            f"unknown resource type {rule.resource} in the ACL rule: use a topic, group, exchange or the cluster",
+            field=f"{field}.resource",
+        ) from None
     allow, deny = _operations(rule.allow, f"{field}.allow"), _operations(rule.deny, f"{field}.deny")
     return Rule(rule.user, resource, rule.name, allow, deny)
 
@@ -233,7 +236,9 @@ def _operations(numbers: Iterable[int], field: str) -> int:
     found = 0
     for number in numbers:
         if not 1 <= number <= len(Operation):
-            raise InvalidArgument(f"unknown operation {number}", field=field)
+            raise InvalidArgument(
+                f"unknown operation {number} in the ACL rule: it must be from 1 to {len(Operation)}", field=field
+            )
         found |= 1 << (number - 1)
     return found
 

@@ -114,7 +114,7 @@ class Authenticator:
         cannot decide yet.
         """
         if not is_encrypted and authorization.partition(" ")[0].lower() == "basic":  # even if the password is cached
-            raise Unauthenticated("a password is accepted over TLS only")
+            raise Unauthenticated("a password is accepted over TLS only: connect with TLS")
         return self.recall(authorization) or await self._check(authorization, address)
 
     def recall(self, authorization: str) -> Caller | None:

@@ -53,7 +53,9 @@ def check_assertion(
     `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
     """
     if len(data) > 4 * TOKEN_BYTES_MAX:
-        raise Unauthenticated("the signed token (JWT) of the certificate login is too long")
+        raise Unauthenticated(
+            f"the signed token (JWT) of the certificate login is too long: the limit is {4 * TOKEN_BYTES_MAX} bytes"
+        )
     try:
         listed = jwt.get_unverified_header(data).get("x5c")
         if not isinstance(listed, list) or not 0 < len(listed) <= CHAIN_MAX:
@@ -67,7 +69,9 @@ def check_assertion(
     except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
         raise Unauthenticated(f"the signed token (JWT) of the certificate login is invalid: {error}") from None
     if content["nonce"] != challenge:
-        raise Unauthenticated("the token (JWT) of the certificate login was signed for a different challenge")
+        raise Unauthenticated(
+            "the token (JWT) of the certificate login was signed for a different challenge: start the login again"
+        )
     return certified_name(*subject_names(chain[0]), user_name_from), int(chain[0].not_valid_after_utc.timestamp())
 
 

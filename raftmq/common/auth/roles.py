@@ -55,7 +55,10 @@ def rules_of(
         return [Rule(user, resource, ANY_NAME, allow) for resource, allow in _EVERYWHERE[role].items()]
     allowed = _NAMED[role]
     if not named:
-        raise ValueError(f"the role {role.value} needs names: {' or '.join(_plural(resource) for resource in allowed)}")
+        raise ValueError(
+            f"the role {role.value} needs names: {' or '.join(_plural(resource) for resource in allowed)} to which it "
+            "grants access"
+        )
     if others := [_plural(resource) for resource in named if resource not in allowed]:
         raise ValueError(f"the role {role.value} does not apply to {' or '.join(others)}")
     return [

@@ -1,9 +1,9 @@
 """Dead-lettering as in RabbitMQ: a message is republished to its queue's dead-letter exchange with an ``x-death``
 header.
 
-A durable queue dead-letters at least once: the message stays parked until all destination queues have it. While the
-exchange is missing or a destination is full, it remains parked, where operators can see it. A dead letter that matches
-no binding is dropped like any other message. A transient queue cannot park messages.
+A durable queue dead-letters at least once: the message stays in its queue as a dead letter until all destination queues
+have it. While the exchange is missing or a destination is full, it remains there, where operators can see it. A dead
+letter that matches no binding is dropped like any other message. A transient queue cannot retain dead letters.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.x_death import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 
 _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES": "delivery_limit"}
-"""The ``x-death`` reason for each reason why a message is parked. Any other reason counts as "rejected"."""
+"""The ``x-death`` reason for each reason why a message is dead-lettered. Any other reason counts as "rejected"."""
 
 
 class DeadLetterRoutes:
@@ -45,7 +45,7 @@ class DeadLetterRoutes:
     def route_dead_letter(self, queue: str, declared: Declaration, message: Message, reason: str) -> None:
         """Republish a message to its queue's dead-letter exchange, or drop it if the queue has none.
 
-        This is for messages that cannot be parked (held in their queue as dead letters).
+        This is for messages that cannot be retained in their queue as dead letters.
         """
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:

@@ -260,8 +260,8 @@ def _shown(value: Any) -> str:
 def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> QueueSettings:
     """Translate an AMQP queue declaration to the settings of the raftmq work queue (queue group) that implements it.
 
-    A message that exceeds the delivery limit is parked even without a dead-letter exchange. RabbitMQ would drop it,
-    although no client has asked for that.
+    A message that exceeds the delivery limit is kept as a dead letter even without a dead-letter exchange. RabbitMQ
+    would drop it, although no client has asked for that.
     """
     given = declared.arguments
     exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")

@@ -277,7 +277,7 @@ class Topic(Outbox[_Item]):
     def _keeps_dead_letters(self) -> bool:
         """Return whether messages that a consumer rejects are kept as dead letters instead of dropped.
 
-        A declared queue that parks messages only because of its delivery limit drops the rejected ones.
+        A declared queue that keeps dead letters only because of its delivery limit drops the rejected ones.
         """
         settings = self._settings()
         if settings is None or settings.dead_letter_exchange:

@@ -123,7 +123,7 @@ def rule_of(binding: AclBinding) -> Rule:
     """Translate a Kafka ACL binding to a raftmq ACL rule. Raises InvalidArgument if there is no equivalent rule."""
     resource = _RESOURCES.get(binding.resource_type)
     if resource is None:
-        raise InvalidArgument("the resource must be a topic, a group or the cluster")
+        raise InvalidArgument("the ACL resource must be a topic, a consumer group or the cluster")
     if not binding.principal.startswith(USER_PREFIX):
         raise InvalidArgument("the principal must have the form User:NAME")
     if binding.host != ANY_HOST:

@@ -76,7 +76,8 @@ class ConfigHandlers:
         session.authorize(rpc_methods.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
         if resource.resource_name not in ("", self._configs["node.id"]):
             raise InvalidArgument(
-                f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}"
+                f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}: "
+                "send it to the broker whose configs it describes"
             )
         host, port = self._address_of(self._node) or ("", 0)
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}

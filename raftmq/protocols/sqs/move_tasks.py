@@ -330,7 +330,8 @@ class _Run:
         if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
             raise SqsError(
                 "UnsupportedOperation",
-                f"Other consumers of {name} would get these messages twice. Set it as DestinationArn to move anyway.",
+                f"Other consumers of {name} would get these messages twice if they were moved back to that queue. "
+                "Set its ARN as DestinationArn to move them anyway.",
             )
         origin = record_mapping.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
         copies, ids = [], []

@@ -133,7 +133,8 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     if topic.settings.unused_ms:
         raise SqsError(
             "QueueNameExists",
-            "A queue or topic with this name already exists, and is set to be deleted with its messages when unused.",
+            "A queue or topic with this name already exists, and is set to be deleted with its messages when unused. "
+            "Choose another name.",
         )
     window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
     if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):

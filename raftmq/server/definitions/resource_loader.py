@@ -183,7 +183,7 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
 def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
     """Yield a durable queue, as ``queue.declare`` would create it."""
     if is_topic:
-        raise ValueError("a topic in this file has the same name")
+        raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := own_name(name))
     declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
     settings = {"amqp_settings": declared.label}

@@ -21,12 +21,12 @@ ADVICE = {
         "have read it."
     ),
     "every user of this machine can read the seed of access keys": (
-        "Anyone with the seed can sign with any access key. Run 'chmod o= FILE', and replace the seed if others may "
-        "have read it."
+        "The seed is the master secret of all SQS access keys: anyone with it can sign requests with any key. Run "
+        "'chmod o= FILE', and replace the seed if others may have read it."
     ),
     "the seed of an access key is missing": (
-        "This node rejects the key. Copy the seed file from a node that has it, and make it readable for this node's "
-        "user. If the seed was retired, run 'raftmq user withdraw-key ID'."
+        "This node rejects the key. Copy the seed file (the master secret of SQS access keys) from a node that has it, "
+        "and make it readable for this node's user. If the seed was retired, run 'raftmq user withdraw-key ID'."
     ),
     "a process cannot join the cluster": (
         "The host keeps serving with its other processes, and retries every few seconds. Fix the cause that 'reason' "
@@ -56,7 +56,7 @@ ADVICE = {
     ),
     "amqp acknowledgements came too late": (
         "The messages will be redelivered. This node was stalled or cut off and could not extend their leases in time, "
-        "or 'raftmq queue seek' moved the group."
+        "or 'raftmq queue seek' reset the queue's position."
     ),
     "amqp queue gives way to another of its name": (
         "Nodes that could not reach each other both declared this queue, or a topic of its name was created at the "
@@ -138,7 +138,7 @@ ADVICE = {
         "An operator ran 'raftmq cluster recover'. Data that existed only on the disks in 'given_up' is lost."
     ),
     "leading without a majority": (
-        "An operator ran 'raftmq cluster recover'. These groups continue with the data on this node."
+        "An operator ran 'raftmq cluster recover'. These Raft groups continue with the data on this node."
     ),
     "this disk was given up: no replica here takes part any more": (
         "The other nodes recovered without this disk. Stop this node, and repair it with an empty data directory."
@@ -208,11 +208,11 @@ ADVICE = {
     # -- records and queues
     "partition is full": (
         "Records are rejected, blocked or dropped, according to the topic's overflow policy. 'behind' names the "
-        "slowest group. Let it catch up, delete it, or raise the topic's depth limit."
+        "slowest consumer group or queue group. Let it catch up, delete it, or raise the topic's backlog limit."
     ),
     "queue group is full": (
-        "Records are rejected, blocked or dropped, according to the group's overflow policy. Add workers, or raise the "
-        "group's depth limit."
+        "Records are rejected, blocked or dropped, according to the queue's overflow policy. Add workers, or raise the "
+        "queue's backlog limit."
     ),
     "circuit breaker open": (
         "The workers of this queue group keep failing, so it gets no messages until the pause is over. Check the "
@@ -222,7 +222,7 @@ ADVICE = {
         "They cannot be sent to their topic or exchange; see 'detail'. They are kept, and sending is retried."
     ),
     "an entry would be too large for the other nodes": (
-        "A queue call was rejected because of its size. Settle fewer messages at once."
+        "A queue call was rejected because of its size. Acknowledge or reject fewer messages at once."
     ),
     "too many messages wait for others of their key": (
         "One message blocks all later messages with its key. Check the workers that hold it."
@@ -232,8 +232,8 @@ ADVICE = {
         "on its data directory."
     ),
     "no more records are held for queues": (
-        "Old records stay in the log until the queue group has finished some of them. Let the workers catch up, or "
-        "redrive or drop the parked messages."
+        "Old records stay in the log until the queue's workers have processed some of them. Let the workers catch up, "
+        "or redrive or drop the dead letters."
     ),
     "records of a queue group are in no state, or in two": (
         "This is a bug in raftmq, or faulty memory. Please report it, and include this line."

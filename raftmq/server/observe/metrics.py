@@ -45,7 +45,7 @@ NODE_INFO = _gauge(
     "node_info", "Always 1. The labels identify this node.", "cluster", "node_id", "cluster_id", "store_id"
 )
 NODE_READY = _gauge("node_ready", "1 if /readyz reports that the node is ready.")
-NODE_BOOT_COUNT = _gauge("node_boot_count", "Number of times this node has started on its disk.")
+NODE_BOOT_COUNT = _gauge("node_boot_count", "Number of times this node has started with its current data directory.")
 NODE_CERTIFICATE_EXPIRES = _gauge(
     "node_certificate_expires_seconds", "Expiry of the node's certificate, in Unix time. Absent without TLS."
 )
@@ -77,7 +77,9 @@ GROUP_LAG = _gauge(
     "partition",
 )
 EXCHANGE_PUBLISHED = _counter("exchange_published_total", "Publish calls routed by this node.", "exchange")
-EXCHANGE_UNROUTABLE = _counter("exchange_unroutable_total", "Publish calls that matched no topic.", "exchange")
+EXCHANGE_UNROUTABLE = _counter(
+    "exchange_unroutable_total", "Publish calls that the exchange could not route to any topic.", "exchange"
+)
 EXCHANGE_APPENDED = _counter(
     "exchange_appended_total", "Topics that accepted a Publish call's records, counted once per call.", "exchange"
 )
@@ -123,46 +125,48 @@ MIRROR_REPORT_AGE = _gauge(
 )
 QUEUE_RECORDS = _gauge(
     "queue_records",
-    "Records of a queue group in partitions led by this node, by state: unseen, ready, waiting, leased, delayed, "
-    "parked or done. Each record is in exactly one state, so the states add up to raftmq_queue_offsets.",
+    "Records of a work queue (queue group) in partitions led by this node, by state: unseen (not read from the log "
+    "yet), ready, waiting (behind another with the same key), leased (in flight), delayed, parked (dead-lettered) "
+    "or done. Each record is in exactly one state, so the states add up to raftmq_queue_offsets.",
     "topic",
     "group",
     "state",
 )
 QUEUE_OFFSETS = _gauge(
     "queue_offsets",
-    "Offsets from a queue group's start to the end of the log, in partitions led by this node. Excludes offsets at "
-    "which the group found that a transaction left no message.",
+    "Number of offsets from a work queue's start offset to the end of the log, in partitions led by this node. "
+    "Excludes the transaction markers and aborted records that the queue has skipped.",
     "topic",
     "group",
 )
 QUEUE_VIOLATIONS = _gauge(
     "queue_violations",
-    "Replicas on this node, leaders or followers, in which the states of a queue group do not add up to its records. "
-    "Anything but 0 indicates a bug or faulty memory; see the log.",
+    "Replicas on this node, leaders or followers, in which a work queue's message counts by state do not add up to "
+    "its total. Anything but 0 indicates a bug or faulty memory; see the log.",
     "topic",
     "group",
 )
 QUEUE_SETTLED = _counter(
     "queue_outcomes_total",
-    "Message outcomes in partitions led by this node: acked, released, retried, lease_expired, parked, redriven, "
-    "dropped, expired, cancelled, skipped, routed, overflowed, purged, and breaker_opened for circuit breakers. After "
-    "a leader change, counting starts at the first scrape.",
+    "Message outcomes in partitions led by this node: acked, released, retried, lease_expired, parked "
+    "(dead-lettered), redriven, dropped, expired, cancelled, skipped, routed, overflowed, purged, and "
+    "breaker_opened for circuit breakers. After a leader change, counting starts at the first scrape.",
     "topic",
     "group",
     "outcome",
 )
 QUEUE_BREAKERS = _gauge(
     "queue_breakers",
-    "Partitions led by this node in which a circuit breaker holds back a queue group, by state: open (no deliveries) "
-    "or trying (half-open: one message at a time until one succeeds).",
+    "Partitions led by this node in which a circuit breaker pauses a work queue (queue group), by state: open (no "
+    "deliveries) or trying (half-open: one message at a time until one succeeds).",
     "topic",
     "group",
     "state",
 )
 QUEUE_HELD = _gauge(
     "queue_held_bytes",
-    "Size of records kept for queues after their removal from the log, in partitions led by this node.",
+    "Size of unfinished queue messages that are kept after retention deleted them from the log, in partitions led "
+    "by this node.",
 )
 PRODUCE_MEMORY = _gauge("produce_memory_bytes", "Size of the batches waiting for their acknowledgement.")
 PRODUCE_MEMORY_LIMIT = _gauge(
@@ -206,11 +210,13 @@ STORAGE_LEVEL = _gauge(
 TAIL_CACHE = _gauge("tail_cache_bytes", "Size of the newest log entries cached in memory.")
 
 # -- replicas of this node
-REPLICAS = _gauge("replicas", "Replicas on this node, by their role in their group.", "role")
-REPLICAS_SUSPECT = _gauge("replicas_suspect", "Replicas that do not vote until they have caught up.")
+REPLICAS = _gauge("replicas", "Replicas on this node, by their Raft role.", "role")
+REPLICAS_SUSPECT = _gauge(
+    "replicas_suspect", "Replicas that may have lost data, and do not vote until they have caught up."
+)
 REPLICAS_HALTED = _gauge("replicas_halted", "Replicas that have stopped because of damage; see the log.")
 REPLICAS_APPLY_LAG = _gauge("replicas_apply_lag_entries", "Committed entries not yet applied, over all replicas.")
-CAMPAIGNS = _counter("campaigns_total", "Terms in which a replica on this node requested votes.")
+CAMPAIGNS = _counter("campaigns_total", "Raft elections started by replicas on this node.")
 ELECTIONS_WON = _counter("elections_won_total", "Elections that a replica of this node won.")
 LEADERSHIPS_ENDED = _counter("leaderships_ended_total", "Leaderships that this node transferred or lost.")
 REPLICA_HALTS = _counter("replica_halts_total", "Replicas halted because of damage.")
@@ -265,7 +271,7 @@ PARTITION_COMPACTED_BYTES = _gauge(
     "partition_compacted_bytes", "Size of the compacted records on the leader's disk.", "topic", "partition"
 )
 PARTITION_DEPTH = _gauge(
-    "partition_depth_records", "Unconsumed records in a partition that has a depth limit.", "topic", "partition"
+    "partition_depth_records", "Unconsumed records in a partition that has a backlog limit.", "topic", "partition"
 )
 PARTITION_HIGH_WATERMARK = _gauge(
     "partition_high_watermark_offset", "First offset that is not visible to consumers yet.", "topic", "partition"
@@ -305,7 +311,12 @@ LINK_MESSAGES = _counter(
     "link_messages_total", "Messages sent to the peer, each with one or more frames.", "peer", "channel"
 )
 LINK_BYTES = _counter("link_bytes_total", "Bytes sent to the peer.", "peer", "channel")
-LINK_DROPPED = _counter("link_dropped_frames_total", "Frames dropped: stream down or queue full.", "peer", "channel")
+LINK_DROPPED = _counter(
+    "link_dropped_frames_total",
+    "Frames dropped because the stream to the peer was down or its send queue was full.",
+    "peer",
+    "channel",
+)
 LINK_CONNECTS = _counter(
     "link_connects_total", "Number of times the stream to the peer was established.", "peer", "channel"
 )
@@ -323,8 +334,10 @@ INBOUND_REFUSED = _counter(
 )
 INBOUND_MESSAGES = _counter("inbound_messages_total", "Messages from other nodes.")
 INBOUND_BYTES = _counter("inbound_bytes_total", "Bytes from other nodes.")
-INBOUND_FAULTS = _counter("inbound_faults_total", "Parts of messages dropped as malformed.")
-INBOUND_STALE = _counter("inbound_stale_messages_total", "Messages dropped because a newer stream took over.")
+INBOUND_FAULTS = _counter("inbound_faults_total", "Parts of messages from other nodes that were dropped as malformed.")
+INBOUND_STALE = _counter(
+    "inbound_stale_messages_total", "Messages dropped because their sender has since opened a newer stream."
+)
 
 CATALOGUE: tuple[Metric, ...] = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
 """All metrics, in the order above. A node also has Prometheus's own ``process_*`` and ``python_gc_*``."""

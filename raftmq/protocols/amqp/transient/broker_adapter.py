@@ -86,12 +86,12 @@ class TransientQueueBridge:
             async with asyncio.timeout(limit_ms / 1000):
                 await arrived.wait()
         except TimeoutError:
-            raise DeadlineExceeded("the node of a transient queue did not respond in time") from None
+            raise DeadlineExceeded("the node that hosts a transient AMQP queue did not respond in time") from None
         # The error must not reveal a generated name. A full queue is final, because a retry would reach the others too.
         if isinstance(receipt.error, QueueFull):
             raise OverflowDropped("a transient queue is full", outcome=Outcome.UNKNOWN)
         if receipt.error is not None:
-            raise Unavailable("the node of a transient queue did not respond", outcome=Outcome.UNKNOWN)
+            raise Unavailable("the node that hosts a transient AMQP queue did not respond", outcome=Outcome.UNKNOWN)
 
     def _messages(
         self, exchange: str, routing_key: str, records: Sequence[types_pb2.Record], now_ms: int

@@ -210,7 +210,7 @@ class RemoteQueueServer:
             case QueueOperation.BIND | QueueOperation.UNBIND:
                 await self._queues.bind(queue, call.binding, is_bound=call.call == QueueOperation.BIND)
             case _:
-                raise Unimplemented(f"this node does not support queue operation {call.call}")
+                raise Unimplemented(f"this node does not support transient queue operation {call.call}: upgrade it")
 
     def _settle(self, settlement: Settlement, tokens: list[bytes]) -> int:
         """Acknowledge, reject or requeue messages, and return how many of their leases had expired."""

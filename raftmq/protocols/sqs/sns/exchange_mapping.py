@@ -252,7 +252,7 @@ def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
         return found, compiled(found.policy, may_nest=found.scope == BODY)
     except ValueError:
         raise SqsError(
-            "InvalidState", "The stored attributes of a subscription cannot be parsed. Unsubscribe it."
+            "InvalidState", "The stored attributes of a subscription cannot be parsed. Delete it with Unsubscribe."
         ) from None
 
 

@@ -151,8 +151,8 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
     while True:
         if topic.label and not topic.label.startswith(SNS):
             raise bad(
-                "SNS attributes cannot be stored, because another program uses the label (the free-form text field) of "
-                "the exchange behind this topic"
+                "SNS attributes cannot be stored: this topic is an exchange whose free-form label is already used by "
+                "another program. Use a topic with another name"
             )
         request.replaced_label, request.label = topic.label, _stored(session, change(topic_label(topic.label)))
         try:

@@ -251,7 +251,8 @@ def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
         raise ValueError("the password must be a string")
     if user.name == _GUEST and is_default:
         raise ValueError(
-            "RabbitMQ accepts its default login guest/guest only from localhost, and raftmq has no such limit"
+            "RabbitMQ accepts its default login guest/guest only from localhost, and raftmq has no such limit: "
+            "give the user another password to import it"
         )
     return make
 

@@ -96,10 +96,10 @@ def _atom(tokens: list[str]) -> list[_Sequence]:
     if token in ("(", "(?:"):
         choices = _alternatives(tokens)
         if not tokens:
-            raise ValueError("a group is not closed")
+            raise ValueError("the regular expression is missing a ')'")
         tokens.pop()
     elif token in _UNSUPPORTED:
-        raise ValueError(f"{token} is not supported")
+        raise ValueError(f"the regular expression syntax {token} is not supported")
     else:
         choices = [(_SPECIAL.get(token, token[-1]),)]
     # After ".*" a question mark makes the match lazy, and after a non-ASCII character it applies to its last byte.
