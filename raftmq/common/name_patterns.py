@@ -94,7 +94,7 @@ class TopicPattern:
 
     def _take(self) -> str:
         if self._at >= len(self._text):
-            raise ValueError("the pattern ends unexpectedly")
+            raise ValueError("the pattern ends unexpectedly: check for an unclosed bracket or a trailing backslash")
         self._at += 1
         return self._text[self._at - 1]
 
@@ -131,7 +131,7 @@ class TopicPattern:
         return lambda after: self._state(chars, after)
 
     def _extension(self) -> Build:
-        """Parse a group that begins with "(?"."""
+        """Parse a regular expression group that begins with "(?"."""
         if not self._text.startswith("?:", self._at):
             raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
         self._at += 2

@@ -116,7 +116,7 @@ class NodeEntry(Model):
         return process_ids(self.id, self.processes or 1)
 
     def additional_process(self, node_id: int, port_step: int) -> NodeEntry:
-        """Return the settings of one of this host's additional processes."""
+        """Return the settings of one of the broker processes that this host runs besides its main process."""
         offset = self.process_ids.index(node_id) * port_step
         listeners = self.listeners and {name: one.with_port_offset(offset) for name, one in self.listeners.items()}
         own = {"id": node_id, "data": self.data / directory_name(node_id), "listeners": listeners, "processes": None}
@@ -226,8 +226,8 @@ class Limits(Model):
     queue_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
     """The cache of decoded queue messages."""
     queue_held_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
-    """Each partition's memory for leased, delayed and parked records that outlive retention. When it is full, retention
-    pauses."""
+    """Each partition's memory for leased, delayed and dead-lettered records that outlive retention. When it is full,
+    retention pauses."""
     temporary_queue_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
     """A node's memory for transient AMQP queues. When it is full, their publishers are blocked."""
     max_topics: Annotated[int, Field(ge=1)] = 10_000
@@ -258,7 +258,7 @@ class Tls(Model):
 
     @property
     def seed_file(self) -> Path:
-        """The file with the seeds from which the secrets of access keys are derived."""
+        """The file with the master secrets (seeds) from which the secrets of SQS access keys are derived."""
         return self.access_seed or self.ca.with_name("access.seed")
 
     def files(self, node_id: int) -> NodeFiles:
@@ -400,8 +400,9 @@ class ClusterConfig(Model):
 
     @property
     def initial_voters(self) -> tuple[NodeId, ...]:
-        """The nodes that form the cluster and vote in the controller's group: the first `CONTROLLER_VOTERS_MAX` nodes
-        of the file, sorted by id."""
+        """The nodes that form the cluster and vote in the controller's Raft group: the first `CONTROLLER_VOTERS_MAX`
+        nodes of the file, sorted by id.
+        """
         return tuple(NodeId(node.id) for node in self._seed())
 
     @property
@@ -474,7 +475,7 @@ class NodeConfig:
 
     @property
     def additional_processes(self) -> tuple[NodeConfig, ...]:
-        """The configurations of the processes whose parent this node is."""
+        """The configurations of the additional broker processes that this node starts on its host."""
         return tuple(self.cluster.node(number) for number in self.entry.process_ids[1:])
 
     @property

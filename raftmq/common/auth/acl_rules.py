@@ -1,4 +1,5 @@
-"""ACL rules, which say what a user may and may not do with topics, groups, exchanges and the cluster.
+"""ACL rules, which say what a user may and may not do with topics, consumer groups, work queues (queue groups),
+exchanges and the cluster.
 
 A rule is about one user (or all, "*") and one name, a prefix ("orders.*") or all names ("*"). A deny rule always wins,
 and whatever no rule allows is denied. Any permission on a resource includes describing it.
@@ -105,7 +106,9 @@ class Rule:
         return self.user, self.resource, self.name
 
     def reaches(self, vhost_prefix: str) -> bool:
-        """Return whether this rule can match a queue or an exchange in the virtual host with this prefix."""
+        """Return whether this rule can match a queue or an exchange in the virtual host whose resource names have this
+        prefix.
+        """
         if self.resource in (Resource.GROUP, Resource.CLUSTER):
             return False
         own_prefix = self.name[: self.name.find(VHOST_SEPARATOR) + 1]
@@ -187,7 +190,7 @@ def all_rules(rules: Rules) -> list[Rule]:
 
 
 def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
-    """Return the bitmask of operations that `user` may perform.
+    """Return the bitmask of operations that `user` may perform on the resource `name`, according to the ACL `rules`.
 
     The cost depends on the number of distinct prefix lengths, not on the number of rules.
     """
@@ -220,7 +223,10 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
     try:
         resource = Resource(rule.resource)
     except ValueError:
-        raise InvalidArgument(f"unknown resource {rule.resource}", field=f"{field}.resource") from None
+        raise InvalidArgument(
+            f"unknown resource type {rule.resource} in the ACL rule: use a topic, group, exchange or the cluster",
+            field=f"{field}.resource",
+        ) from None
     allow, deny = _operations(rule.allow, f"{field}.allow"), _operations(rule.deny, f"{field}.deny")
     return Rule(rule.user, resource, rule.name, allow, deny)
 
@@ -230,7 +236,9 @@ def _operations(numbers: Iterable[int], field: str) -> int:
     found = 0
     for number in numbers:
         if not 1 <= number <= len(Operation):
-            raise InvalidArgument(f"unknown operation {number}", field=field)
+            raise InvalidArgument(
+                f"unknown operation {number} in the ACL rule: it must be from 1 to {len(Operation)}", field=field
+            )
         found |= 1 << (number - 1)
     return found
 

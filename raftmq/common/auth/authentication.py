@@ -114,7 +114,7 @@ class Authenticator:
         cannot decide yet.
         """
         if not is_encrypted and authorization.partition(" ")[0].lower() == "basic":  # even if the password is cached
-            raise Unauthenticated("a password is accepted over TLS only")
+            raise Unauthenticated("a password is accepted over TLS only: connect with TLS")
         return self.recall(authorization) or await self._check(authorization, address)
 
     def recall(self, authorization: str) -> Caller | None:
@@ -205,7 +205,9 @@ class Authenticator:
         return Caller.user(name)
 
     def _password_check(self, name: str) -> Callable[[str], bool]:
-        """Return the function that checks a password of `name`. It takes as long for an unknown name."""
+        """Return a function that verifies a password of the user `name`. It takes equally long for an unknown user, so
+        that timing does not reveal which users exist.
+        """
         for mechanism in rabbitmq_passwords.MECHANISMS:
             if (imported := self._users().verifier(name, mechanism)) is not None:
                 return partial(rabbitmq_passwords.matches, imported)

@@ -177,7 +177,7 @@ async def _moved(session: Session, source: Queue, move: Move) -> int:
 
 
 async def _end(session: Session, source: Queue, move: Move, status: str, failure: str = "") -> int:
-    """End the task unless it has already ended, and return the number of messages moved."""
+    """End the message move task unless it has already ended, and return the number of messages moved."""
     moved = await _moved(session, source, move)
     last = move.model_copy(update={"status": status, "moved": moved, "failure": failure, "seal": ""})
 
@@ -228,7 +228,7 @@ class Mover:
         )
 
     async def _carry_out(self, name: str, task: str) -> None:
-        """Run a task until it ends or this node loses the leadership."""
+        """Run a message move task until it ends, or until this node is no longer the source queue's leader."""
         run = _Run(self._context)
         try:
             while (found := self._due(name)) is not None and found[1].id == task:
@@ -330,7 +330,8 @@ class _Run:
         if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
             raise SqsError(
                 "UnsupportedOperation",
-                f"Other consumers of {name} would get these messages twice. Set it as DestinationArn to move anyway.",
+                f"Other consumers of {name} would get these messages twice if they were moved back to that queue. "
+                "Set its ARN as DestinationArn to move them anyway.",
             )
         origin = record_mapping.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
         copies, ids = [], []

@@ -183,7 +183,7 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
 def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
     """Yield a durable queue, as ``queue.declare`` would create it."""
     if is_topic:
-        raise ValueError("a topic in this file has the same name")
+        raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := own_name(name))
     declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
     settings = {"amqp_settings": declared.label}
@@ -193,7 +193,9 @@ def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Res
 
 
 def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
-    """Yield a topic and its queue groups. A new topic is created with its groups, so that they miss no record."""
+    """Yield the resources that create a topic and its work queues (queue groups). A new topic is created together with
+    them, so that they miss no record.
+    """
     check_name(name)
     request = admin_pb2.CreateTopicRequest(name=name, partitions=topic.partitions, replication_factor=topic.replicas)
     # The cluster's default retention must not delete dead letters.
