@@ -142,7 +142,7 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
 
 @dataclass
 class _Run:
-    """Runs the phases of an experiment: load, faults, settling and the final read."""
+    """Runs the phases of an experiment: load, faults, recovery and the final read."""
 
     experiment: Experiment
     seed: int

@@ -167,7 +167,7 @@ class Zombie(Model):
 
 
 class WorkQueue(Model):
-    """Workers of a queue group on the workload topic, each with its own client."""
+    """Workers of a work queue (queue group) on the workload topic, each with its own client."""
 
     workload: Literal["work-queue"]
     workers: Annotated[int, Field(ge=1, le=64)] = 3
@@ -175,11 +175,11 @@ class WorkQueue(Model):
     late: Annotated[int, Field(ge=0, le=64)] = 1
     """The number of workers that sleep past their lease and then acknowledge."""
     deserters: Annotated[int, Field(ge=0, le=64)] = 1
-    """The number of workers that receive messages and never settle them, as if they had crashed."""
+    """The number of workers that receive messages and never acknowledge or reject them, as if they had crashed."""
     lease_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 3000
     """The duration of a lease."""
     attempts_max: Annotated[int, Field(ge=1)] = 4
-    """The number of failures after which a message is parked."""
+    """The number of failures after which a message is dead-lettered."""
     ordered: bool = False
     """Whether messages are delivered in order per key."""
     key_run_max: Annotated[int, Field(ge=1, le=1000)] = 1

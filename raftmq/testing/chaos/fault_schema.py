@@ -430,7 +430,7 @@ class SlowConsumers(Timed):
 
 
 class StrikeWorkers(Timed):
-    """Kills, pauses or cuts off the workers of a work-queue or group workload that has ``processes: true``."""
+    """Kills, pauses or cuts off the workers of a work queue or consumer group workload that has ``processes: true``."""
 
     fault: Literal["workers"]
     manner: Literal["kill", "pause", "cut"] = "kill"

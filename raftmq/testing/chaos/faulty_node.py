@@ -57,7 +57,7 @@ LOOK_S = 0.02
 
 
 class FaultyReceiver:
-    """Wraps a node's frame receiver, and duplicates, delays, replays or drops frames as the experiment commands."""
+    """Wraps a node's receiver of peer messages (frames), to duplicate, delay, replay or drop them on command."""
 
     def __init__(self, receiver: Receiver, cells: SharedCounters, rng: random.Random) -> None:
         self._receiver = receiver
@@ -120,7 +120,7 @@ class FaultyReceiver:
             asyncio.get_running_loop().call_later(LOOK_S, self._release)
 
     def _release(self) -> None:
-        """Deliver, in order, the frames that no longer have to be held."""
+        """Deliver, in order, the buffered peer messages whose link is no longer cut."""
         waiting, self._held = self._held, deque()
         for peer, frame in waiting:
             if is_marked(self._cells, Order.HOLD_FROM, peer.node):

@@ -34,7 +34,7 @@ READ_TIMEOUT_MS = 60_000
 
 
 async def wait_drained(arena: RunContext, load: Load) -> None:
-    """Wait until the queue and group workloads have no work left. The history shows whether they finished."""
+    """Wait until the queue and consumer group workloads have no backlog. The history shows whether they finished."""
 
     async def backlog() -> int:
         return sum([await ask(arena.admin) for ask in load.backlogs])

@@ -229,7 +229,7 @@ async def _work(client: Client, history: History) -> None:
 
 async def _resume(client: Client, history: History) -> None:
     """Resume work on the mirrored topic after failover: read it, write a final record to each partition, and run the
-    consumer group and the queue group until they have processed those records.
+    consumer group and the work queue until they have processed those records.
     """
     history.copied_ends = {one.partition: one.high_watermark for one in await client.list_offsets(TOPIC)}
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as reader:

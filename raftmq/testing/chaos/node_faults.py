@@ -73,7 +73,8 @@ class Order(IntEnum):
 
 
 class Count(IntEnum):
-    """Indexes of the shared-memory counters of the faults injected inside a node. Members before CALLS count frames."""
+    """Indexes of the shared-memory counters of the faults injected inside a node. Members before CALLS count peer
+    messages."""
 
     ARRIVED = 16
     DROPPED = 17

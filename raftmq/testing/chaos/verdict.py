@@ -256,7 +256,8 @@ def service(events: History) -> dict[str, Any]:
 
 
 def application_figures(events: History) -> dict[str, Any]:
-    """Return the final counts of each queue and group, and the seconds from the end of each fault until it resumed."""
+    """Return the final counts of each queue and consumer group, and the seconds that it took to resume after each
+    fault."""
     found = {}
     for source, samples in events.progress.items():
         resumed = [(healed, application.resumed_at(samples, healed)) for _, healed in events.fault_spans]

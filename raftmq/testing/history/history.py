@@ -342,11 +342,12 @@ class Group:
 # -- queue groups ------------------------------------------------------------------------------------------------------
 
 CLOSING = frozenset({"ack", "park"})
-"""The settlements that *close* a message: the group is finished with it, and may deliver the next one with its key."""
+"""The worker requests that *close* a message: the queue is finished with it, and may deliver the next one with its
+key."""
 ENDED = frozenset({"parked", "gone"})
 """The final states of messages that were not acknowledged.
 
-A "parked" message is set aside and no longer delivered. A "gone" one was dropped, expired, cancelled or removed.
+A "parked" message is dead-lettered and no longer delivered. A "gone" one was dropped, expired, cancelled or removed.
 """
 Message = tuple[str, int]
 """A message's partition and offset."""
@@ -379,7 +380,7 @@ class Delivery(NamedTuple):
 
 @dataclass(slots=True)
 class Settlement:
-    """A worker's request to settle a message (acknowledge, release, retry or park it), or to extend its lease."""
+    """A worker's request to acknowledge, release, retry or dead-letter a message, or to extend its lease."""
 
     kind: str
     partition: str
@@ -415,7 +416,7 @@ class Left(NamedTuple):
 
 @dataclass
 class Queue:
-    """The history of a queue group. Deliveries and settlements are in the order of time."""
+    """The history of a work queue (queue group): its deliveries and the workers' replies, both in time order."""
 
     name: str
     attempts_max: int
@@ -436,7 +437,7 @@ class Queue:
     """Whether workers lease several messages of one key at once, and process them in order."""
 
     def may_be_late(self, settlement: Settlement) -> bool:
-        """Return whether this is an acknowledgement that the group may accept even after its lease expired."""
+        """Return whether this is an acknowledgement that the queue may accept even after its lease expired."""
         return self.late_acks and settlement.kind == "ack" and not settlement.results
 
     @cached_property
@@ -451,7 +452,7 @@ class Queue:
 
     @cached_property
     def by_token(self) -> dict[tuple[str, int, int], list[Settlement]]:
-        """The workers' settlements (such as acknowledgements) by delivery token, in the order of sending."""
+        """The workers' acknowledgements, rejections and lease extensions by delivery token, in the order of sending."""
         found: dict[tuple[str, int, int], list[Settlement]] = {}
         for settlement in self.settlements:
             found.setdefault(settlement.token, []).append(settlement)
@@ -492,7 +493,7 @@ class Transaction:
 
 
 class Progress(NamedTuple):
-    """The broker's counts of a queue or a consumer group at one time. A group has only ``done`` and ``backlog``."""
+    """The broker's counts of a queue or a consumer group at one time. The latter has only ``done`` and ``backlog``."""
 
     time: int
     done: int

@@ -447,7 +447,7 @@ class Reader:
 
 
 class _QueueReader:
-    """Parses the queue group events of a history file."""
+    """Parses the work queue events of a history file."""
 
     def __init__(self, queues: dict[str, Queue]) -> None:
         self._queues = queues

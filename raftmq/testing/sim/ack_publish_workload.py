@@ -33,7 +33,7 @@ RESULT = b"result "
 
 @frozen
 class ResultPlan:
-    """How often a queue group's workers publish an output record (a result) together with an acknowledgement."""
+    """How often a work queue's workers publish an output record (a result) together with an acknowledgement."""
 
     share: float = 0.0
     """The share of acknowledgements that publish a result, among those of messages that are not results."""
@@ -42,7 +42,7 @@ class ResultPlan:
 
 
 def draw_results(rng: Random) -> ResultPlan:
-    """Choose at random how often a queue group's workers publish output records with their acknowledgements. Two groups
+    """Choose at random how often a work queue's workers publish output records with their acknowledgements. Two queues
     in five do, and half of those do so every time."""
     return ResultPlan(rng.choice((0.0, 0.0, 0.0, 0.5, 1.0)), rng.choice((0, 0, 2)))
 
@@ -202,7 +202,8 @@ class ResultPublisher:
 
 
 def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
-    """Return the history entry for a worker's request to acknowledge, release, retry, park or extend a message."""
+    """Return the history entry for a worker's request to acknowledge, release, retry or dead-letter a message, or to
+    extend its lease."""
     partition, lease = Partition(message.topic, message.partition), unpack_token(message.token).lease
     return Settlement(kind, named(partition), message.offset, lease, now, results=results)
 

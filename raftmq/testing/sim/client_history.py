@@ -158,7 +158,7 @@ class Oracle:
         self.ends: dict[Partition, int] = {}
         """One more than the highest offset acknowledged, by partition."""
         self.queues: dict[str, Queue] = {}
-        """The deliveries and settlements of each queue group, by topic and group."""
+        """The deliveries and worker replies of each work queue (queue group), by topic and queue name."""
         self.left_at: dict[str, int] = {}
         """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []

@@ -26,7 +26,8 @@ WRONG_CLOCKS = ("clock_rate", "clock_jump", "deposed")
 
 @frozen
 class Life:
-    """The lifetime of one group member's process. Times are microseconds since the fault injection phase began."""
+    """The lifetime of one consumer group member's process. Times are microseconds since the fault injection phase
+    began."""
 
     at: int
     length: int
@@ -140,8 +141,8 @@ def _make_room(rng: Random, plan: Plan) -> None:
 
 
 def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
-    """Generate random start times, lifetimes and faults for group members. Some share a static instance id, and may
-    therefore fence each other."""
+    """Generate random start times, lifetimes and faults for consumer group members. Some share a static instance id,
+    and may therefore fence each other."""
     lives: list[Life] = []
     for number in range(rng.choice((2, 2, 3))):
         at = rng.randrange(safety // 4)

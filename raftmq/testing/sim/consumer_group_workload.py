@@ -71,7 +71,7 @@ class GroupHistory:
             self.rivals |= alive
 
     def went(self, process: str, instance: str) -> None:
-        """Record that a process has left the group permanently."""
+        """Record that a process has left the consumer group permanently."""
         if instance:
             self.alive[instance].discard(process)
 
@@ -207,7 +207,7 @@ class Member:
         self._work = self._group.cluster.spawn(self.process, self._live())
 
     def leave(self) -> None:
-        """Finish the current record and leave the group. Must be called on the member's loop."""
+        """Finish the current record and leave the consumer group. Must be called on the member's event loop."""
         self.is_leaving = True
         if self._reading is not None and not self._is_working:
             self._reading.cancel()
@@ -265,7 +265,7 @@ class Member:
         self._history.went(self.name, self.life.instance)
 
     async def _stay_in_group(self) -> None:
-        """Stay in the group until the member has to leave or is fenced."""
+        """Stay in the consumer group until the member has to leave or is fenced."""
         await until_done(self._client.__aenter__)
         while not self.is_leaving:
             self.consumer = self._join()
@@ -346,7 +346,7 @@ class Member:
 
 
 class Memberships:
-    """All members of the group of one run."""
+    """All members of the consumer group in one simulation."""
 
     def __init__(self, cluster: SimCluster, plan: GroupPlan) -> None:
         self.plan = plan
@@ -377,7 +377,8 @@ class Memberships:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """Join and leave once if the plan asks for it, so that the group has a coordinator before faults begin."""
+        """If the scenario asks for it, join and leave the consumer group once, so that it has a coordinator before
+        faults begin."""
         if not self.plan.is_primed:
             return
         first = Member(self, Life(0, 0, "leave"), "g-first")
@@ -423,7 +424,7 @@ class Memberships:
             member.process.post(member.leave)
 
     def heal(self) -> None:
-        """End the faults of members, so that the live ones stay in the group.
+        """Stop injecting faults into members, so that the live ones stay in the consumer group.
 
         A new member joins unless one without an instance id stays, because members that share an id may fence each
         other.
@@ -442,7 +443,8 @@ class Memberships:
             last.start()
 
     def end(self, limit: int) -> None:
-        """Wait for the group to recover, then let all members leave. Each step may take `limit` microseconds."""
+        """Wait for the consumer group to recover, then let all members leave. Each step may take `limit`
+        microseconds."""
         self.cluster.expect_well(limit, self.unwell, "the consumer group did not recover")
         for member in self.members:
             if member.is_alive:
@@ -478,7 +480,7 @@ class Memberships:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def unwell(self) -> str:
-        """Return why the group has not recovered after the faults, or an empty string if it has."""
+        """Return why the consumer group has not recovered after the faults, or an empty string if it has."""
         assemblies = self.cluster.assemblies
         groups = [
             group for each in assemblies for group in each.coordinator.led_groups() if group.name == self.plan.name

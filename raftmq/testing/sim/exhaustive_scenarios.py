@@ -31,7 +31,7 @@ Happens = Callable[[Simulation, SimNode], None]
 
 
 def small_plan(seed: int) -> Plan:
-    """Return a plan with three nodes, one partition, one producer and no faults."""
+    """Return a simulation scenario with three nodes, one partition, one producer and no faults."""
     producer = ProducerPlan(
         topic="t0",
         partitions=1,

@@ -36,7 +36,7 @@ _CUTS = (Cut.DROP, Cut.HOLD, Cut.REFUSE, Cut.DROP)
 
 
 class Faults:
-    """Executes the fault steps of a plan. ``fired`` counts the steps that had an effect, by kind."""
+    """Executes the scheduled faults of a simulation. ``fired`` counts those that had an effect, by kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()

@@ -40,7 +40,7 @@ class _HeldLease:
 
 
 class HeldLeases:
-    """The leases of one queue group in one partition."""
+    """The message leases of one work queue (queue group) in one partition."""
 
     def __init__(self) -> None:
         self.wrong: list[str] = []
@@ -51,8 +51,8 @@ class HeldLeases:
         self._acked: set[int] = set()
 
     def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
-        """Apply a queue operation, such as a lease grant or an acknowledgement, to the model at log time `tick`, and
-        check that the broker's `answer` agrees."""
+        """Apply a queue operation, such as a delivery or an acknowledgement, to the model at the log's timestamp
+        `tick`, and check that the broker's `answer` agrees."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
                 self._granted(granted, tick, grant.lease_ms or settings.lease_ms)

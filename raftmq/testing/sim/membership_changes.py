@@ -33,8 +33,8 @@ AGAIN_MICROS = 300_000
 
 
 class Members:
-    """Runs a plan's membership changes (``scenario_generator.MEMBER_KINDS``). ``fired`` counts those that started, by
-    kind."""
+    """Runs a simulation's membership changes (``scenario_generator.MEMBER_KINDS``). ``fired`` counts those that
+    started, by kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()

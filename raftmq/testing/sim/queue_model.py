@@ -1,10 +1,9 @@
-"""Replays a partition's log to find which messages its queue groups delivered, finished and dead-lettered.
+"""Replays a partition's log to find which messages its work queues delivered, finished and dead-lettered.
 
 The committed entries are applied again from the first one, and the responses that workers received must agree with the
-result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a parked
-message was redriven. Both start a new *life* of a message, in which it may be delivered again although it was
-completed. The history is split at these points, so that the properties, which do not model operators, check each life
-separately.
+result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a dead
+letter was redriven. Both start a new *life* of a message, in which it may be delivered again although it was completed.
+The history is split at these points, so that the properties, which do not model operators, check each life separately.
 """
 
 from __future__ import annotations
@@ -97,7 +96,7 @@ SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: 
 
 
 class Life(NamedTuple):
-    """Identifies one delivery cycle of a message. Resetting the queue group or redriving the message starts a new
+    """Identifies one delivery cycle of a message. Resetting the queue's offset or redriving the message starts a new
     cycle, in which the message can be completed once more.
 
     ``era`` is the number of resets of its group, and ``drives`` the number of redrives of the message since the last
@@ -122,17 +121,17 @@ class Group:
     drives: Counter[int] = field(default_factory=Counter)
     """How often each message was redriven since the last reset of the group."""
     ended: dict[tuple[int, Life], str] = field(default_factory=dict)
-    """Messages that were parked, or ended without an acknowledgement, and how."""
+    """Messages that were dead-lettered, or ended without an acknowledgement, and how."""
     lives: dict[tuple[int, int], Life] = field(default_factory=dict)
     """The life of the message in each delivery, by lease and offset."""
     acked: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     """The lease and the optional deduplication key of each acknowledgement, by offset and era."""
     parkings: Counter[int] = field(default_factory=Counter)
-    """How often each message was parked, over all eras."""
+    """How often each message was dead-lettered, across all offset resets."""
     routed: Counter[int] = field(default_factory=Counter)
-    """How often a leader recorded that each parked message was copied to the dead-letter topic."""
+    """How often a leader recorded that each dead letter was copied to the dead-letter topic."""
     said_of: dict[int, int] = field(default_factory=dict)
-    """For each message, the latest parking for which a leader recorded a copy."""
+    """For each message, the latest dead-lettering for which a leader recorded a copy."""
     removed: set[int] = field(default_factory=set)
     """Messages that were removed when their copy was recorded."""
     dropped: set[int] = field(default_factory=set)
@@ -145,11 +144,11 @@ class Group:
     first_granted: dict[int, int] = field(default_factory=dict)
     """The wall time of each message's first delivery, unless it had been redriven by then."""
     closed_at: dict[int, int] = field(default_factory=dict)
-    """The wall time at which each message last left the group's unfinished messages. Parked ones remain there."""
+    """The wall time at which each message last left the queue's unfinished messages. Dead letters remain there."""
     expired_at: dict[int, int] = field(default_factory=dict)
-    """The wall time at which each message was last parked as expired."""
+    """The wall time at which each message was last dead-lettered as expired."""
     exhausted: dict[tuple[int, Life], int] = field(default_factory=dict)
-    """How many deliveries the log shows for each message that was parked because it had too many."""
+    """How many deliveries the log shows for each message that was dead-lettered because it had too many."""
     sizes: dict[int, int] = field(default_factory=dict)
     """The size of each message's value, as its leader enqueued it."""
     kept_bytes: set[int] = field(default_factory=set)
@@ -164,7 +163,7 @@ class Group:
     lost: dict[int, str] = field(default_factory=dict)
     """Messages that were removed although that was not allowed, and how."""
     parked_in: dict[int, Term] = field(default_factory=dict)
-    """The term in which each message was last parked."""
+    """The term in which each message was last dead-lettered."""
     holdings: HeldLeases = field(default_factory=HeldLeases)
     acked_late: set[int] = field(default_factory=set)
     """Messages that were acknowledged by a token of an earlier life."""
@@ -173,7 +172,7 @@ class Group:
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
-        """Return a message's delivery cycle: how often the queue group's position was reset, and how often the message
+        """Return a message's delivery cycle: how often the queue's offset was reset, and how often the message
         was redriven since the last reset.
         """
         return Life(self.seeks, self.drives[offset])
@@ -227,7 +226,7 @@ class QueueLog:
     """
 
     def due_ms(self, offset: int, delay_ms: int) -> int:
-        """Return the wall time at which a record is due in a group with this delay, or 0 if it is not delayed."""
+        """Return the wall time at which a record is due in a queue with this delivery delay, or 0 if it has none."""
         return self.scheduled.get(offset) or (delay_ms and self.appended[offset] + delay_ms)
 
 
@@ -298,7 +297,7 @@ def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
     """Record violations of per-key ordering: messages that are still unfinished although a later message with the same
     key is in `acked`.
 
-    Parked and redriven messages are exempt.
+    Dead-lettered and redriven messages are exempt.
     """
     state = group.state
     for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
@@ -308,7 +307,7 @@ def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
 
 
 def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: QueueLog) -> Sequence[QueueOp]:
-    """Return the queue operations of an entry. `command` is None for a batch."""
+    """Return the queue commands, such as acknowledgements, in a log entry. `command` is None for a record batch."""
     if entry.kind is EntryKind.DATA:
         settles = read_settles(entry.inline) if entry.version == VERDICTS_VERSION else ()
         truth.together[entry.base_offset] = entry.next_offset, settles
@@ -321,7 +320,7 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
 def _record_bulk_removal(
     truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]
 ) -> None:
-    """Record which messages a queue group removed in bulk, because of a backlog overflow, a purge or their age.
+    """Record which messages a work queue removed in bulk, because of a backlog overflow, a purge or their age.
     `before` holds the offsets that were unfinished until then."""
     truth.counts[f"messages swept as {op.cause.name}"] += answer.records
     if op.cause is Cause.OVERFLOWED:
@@ -345,7 +344,7 @@ def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[in
 
 
 def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
-    """Return the offsets of the unfinished messages, and of the parked ones among them."""
+    """Return the offsets of the unfinished messages, and of the dead letters among them."""
     return set(group.open), set(group.parked.offsets)
 
 
@@ -397,9 +396,9 @@ def _note(
 
 
 def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: Routed) -> None:
-    """Record that a parked message was copied or moved to the dead-letter topic.
+    """Record that a dead letter was copied or moved from its queue to the dead-letter topic.
 
-    Nothing is recorded if the message is no longer parked, was parked again, or was already recorded.
+    Nothing is recorded if the message is no longer a dead letter, was dead-lettered again, or was already recorded.
     """
     if op.remove:
         is_taken = offset not in state.open and group.ended.get((offset, group.life(offset))) == "parked"
@@ -444,7 +443,7 @@ def _note_settlements(
 
 
 def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
-    """Record the messages that a log entry parked (set aside as failed) or removed without an acknowledgement."""
+    """Record the messages that a log entry dead-lettered or removed without an acknowledgement."""
     now = _places(group.state)
     for offset in sorted(now[1] - before[1]):
         group.ended[offset, group.life(offset)] = "parked"
@@ -465,7 +464,7 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
 
 
 def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
-    """Split a queue group's history at each reset of its position, so that each part can be checked separately.
+    """Split a work queue's history at each reset of its offset, so that each part can be checked separately.
 
     Each part gets a name, and redriven messages are placed in separate partitions.
 
@@ -509,7 +508,7 @@ def _left(group: Group, partition: str, offset: int, how: str, life: Life) -> Le
 
 @dataclass(slots=True)
 class QueueOutcome:
-    """The final state of one queue group in all its partitions."""
+    """The final state of one work queue (queue group) in all its partitions."""
 
     plan: QueuePlan
     history: Queue
@@ -524,7 +523,7 @@ def judged(
     plans: Sequence[QueuePlan], histories: Mapping[str, Queue], logs: Mapping[Partition, Sequence[Sequence[LogEntry]]],
     ids: Mapping[str, QueueId], forgets: bool,
 ) -> list[QueueOutcome]:  # fmt: skip
-    """Replay the partition logs, and return each queue group's final state together with its workers' history.
+    """Replay the partition logs, and return each work queue's final state together with its workers' history.
 
     ``logs`` has all replicas' logs by partition, and ``ids`` is keyed by group name.
     """
@@ -542,7 +541,7 @@ def judged(
 
 
 def acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
-    """Return the offsets that a worker may have acknowledged since the last reset of the group."""
+    """Return the offsets that a worker may have acknowledged since the queue's offset was last reset."""
     return {
         settlement.offset
         for settlement in queue.settlements

@@ -1,4 +1,4 @@
-"""Runs the workers of queue groups and injects their faults.
+"""Runs the workers of work queues (queue groups) and injects their faults.
 
 Workers are killed and replaced, paused for longer than their leases, and cut off from every node. In the end, they all
 work until no message is left.
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class QueueWorkers:
-    """The workers of all queue groups of a run."""
+    """The workers of all work queues in one simulation."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -55,7 +55,7 @@ class QueueWorkers:
         await queue_workload.create(task, self._plans)
 
     def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
-        """Start the workers and schedule their faults. ``client`` is called to start each group's simulated
+        """Start the workers and schedule their faults. ``client`` is called to start each queue's simulated
         administrator.
         """
         for plan in self._plans:
@@ -112,7 +112,7 @@ class QueueWorkers:
             self._hire(plan)
 
     def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
-        """Resume a paused worker, and count its unsettled messages whose leases expired during the pause."""
+        """Resume a paused worker, and count its unacknowledged messages whose leases expired during the pause."""
         now, history = self._cluster.agenda.now, self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
         mine = [
@@ -127,7 +127,7 @@ class QueueWorkers:
     # -- the liveness phase ------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End the workers' faults and deliberate mistakes, and make sure that every queue group has workers."""
+        """End the workers' faults and deliberate mistakes, and make sure that every work queue has workers."""
         self._is_over = True
         for process, task, _, _ in self._workers:
             process.resume()
@@ -137,7 +137,7 @@ class QueueWorkers:
                 self._hire(plan)
 
     def unfinished(self) -> str:
-        """Describe the first queue partition that still has work to do, or return "" if only parked (set aside) and
+        """Describe the first queue partition that still has work to do, or return "" if only dead-lettered and
         scheduled messages are left."""
         for plan in self._plans:
             image = self._image()
@@ -184,7 +184,7 @@ class QueueWorkers:
     # -- the settlement ----------------------------------------------------------------------------------------------
 
     def complete(self, final: Final) -> None:
-        """Add the queue groups' final states and histories to `final`, so that the invariants can check them."""
+        """Add the work queues' final states and histories to `final`, so that the invariants can check them."""
         if not self._plans:
             return
         plan, checker = self._cluster.plan, self._cluster.checker
@@ -246,8 +246,8 @@ class QueueWorkers:
 
 
 def unfinished(group: QueueGroup, wall_ms: int) -> Sequence[int]:
-    """Return the offsets that are neither done, parked, nor waiting for a future wall time (their own, or that of an
-    earlier record with the same key).
+    """Return the offsets that are neither done, dead-lettered, nor waiting for a future wall time (their own, or that
+    of an earlier record with the same key).
     """
     due = group.records.due
     held_back = {at for at in group.delayed if not due[at] & 1 and due[at] >> 1 > wall_ms}

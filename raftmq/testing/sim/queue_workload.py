@@ -1,7 +1,7 @@
-"""The queue workload: the plans of queue groups, and the behaviour of their workers and operators.
+"""The queue workload: random settings for work queues (queue groups), and their simulated workers and operators.
 
-A worker uses the real client. It acknowledges most messages, and retries, releases, parks, extends, settles twice,
-holds too long or forgets the others. Every delivery and settlement is recorded with the types of
+A worker uses the real client. It acknowledges most messages, and retries, releases, dead-letters, extends, answers
+twice, holds too long or forgets the others. Every delivery and settlement is recorded with the types of
 ``testing.history.history``, so that the same checks apply to simulated and real histories. ``queue_workers`` starts the
 workers and injects their faults.
 """
@@ -57,7 +57,7 @@ TOGETHER_AT_LAST = 8
 
 @frozen
 class QueuePlan:
-    """The plan of one queue group. Times are in milliseconds."""
+    """The settings of one simulated work queue and of its workers. Times are in milliseconds."""
 
     topic: str
     group: str
@@ -95,7 +95,7 @@ class QueuePlan:
 
 
 def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[QueuePlan]:
-    """Draw one or two queue groups on one topic."""
+    """Generate random settings for one or two work queues on one topic."""
     topic = rng.choice(topics)
     keys, special = rng.choice((0, 2, 6)), rng.choice((0.0, 0.0, 0.3))
     return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
@@ -151,7 +151,7 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """With probability one half, add random settings to a queue group for expiry, overflow, delivery limits, priorities
+    """With probability one half, add random settings to a work queue for expiry, overflow, delivery limits, priorities
     and a single active worker."""
     if rng.random() < 0.5:
         return plan
@@ -173,7 +173,7 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
 
 
 def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
-    """With probability one half, enable random lease features for a queue group: per-message leases, acknowledgements
+    """With probability one half, enable random lease features for a work queue: per-message leases, acknowledgements
     after the lease has expired, or leasing several messages with one key at once."""
     if rng.random() < 0.5:
         return plan
@@ -190,11 +190,11 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
 
 
 def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bool) -> QueuePlan:
-    """With probability one half, add random settings to a queue group: a delivery delay, a backlog limit in bytes,
+    """With probability one half, add random settings to a work queue: a delivery delay, a backlog limit in bytes,
     early retries for messages with the same key, or dead-lettering on receive.
 
-    `may_delay` is False if a depth limit can hold producers back. After a wall clock jumps backwards, delayed messages
-    wait until it has caught up, and could keep the partition full beyond the end of the run.
+    `may_delay` is False if a backlog limit can hold producers back. After a wall clock jumps backwards, delayed
+    messages wait until it has caught up, and could keep the partition full beyond the end of the run.
     """
     if rng.random() < 0.5:
         return plan
@@ -210,7 +210,7 @@ def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bo
 
 
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
-    """Leave the groups without workers for the first part of the run, while scheduled records arrive."""
+    """Leave the queues without workers for the first part of the run, while scheduled records arrive."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
     special = max(plans[0].special, 0.3) if schedules else 0.0
     return [replace(plan, idle_ms=idle_ms, ahead_ms=2 * length_ms, special=special) for plan in plans]
@@ -245,7 +245,7 @@ def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
 
 
 async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
-    """Create the queue groups of the run, retrying until that succeeds."""
+    """Create the work queues of the run, retrying until that succeeds."""
     for plan in plans:
 
         async def attempt(plan: QueuePlan = plan) -> None:
@@ -267,7 +267,7 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
 
 
 class Worker:
-    """One worker of a queue group. ``now`` returns the global virtual time in microseconds."""
+    """One worker of a work queue. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
         self._task = task
@@ -427,7 +427,8 @@ class Worker:
         )  # fmt: skip
 
     async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """Acknowledge, release, retry or park a message, or extend its lease, and record the outcome in the history.
+        """Acknowledge, release, retry or dead-letter a message, or extend its lease, and record the outcome in the
+        history.
 
         `alone_ms` is the length of a lease extension that applies to this message only.
         """
@@ -471,7 +472,7 @@ class Worker:
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
-    """Run administrative actions, such as pause, seek or redrive, on a queue group at random times, and resume it at
+    """Run administrative actions, such as pause, seek or redrive, on a work queue at random times, and resume it at
     the end."""
     counts, rng = task.oracle.counts, task.rng
     while plan.tending and not task.stopping():
@@ -515,7 +516,7 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
 
 
 async def _pause(task: Task, plan: QueuePlan, *, paused: bool) -> None:
-    """Pause or resume the group, with retries. The request is idempotent."""
+    """Pause or resume the queue, with retries. The request is idempotent."""
     while True:
         try:
             settings = replace(plan.settings, paused=paused)
@@ -535,7 +536,7 @@ KINDS = ("kill", "pause", "pause", "cut")
 
 @frozen
 class WorkerFault:
-    """A fault that kills, pauses or cuts off one worker of a group. Times are in microseconds."""
+    """A fault that kills, pauses or cuts off one worker of a queue. Times are in microseconds."""
 
     at: int
     queue: str
@@ -549,7 +550,7 @@ class WorkerFault:
 
 
 def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) -> list[WorkerFault]:
-    """Draw at most four faults per group within `safety` microseconds. Each lasts about as long as a lease."""
+    """Schedule up to four worker faults per queue in the first `safety` microseconds. Each lasts about one lease."""
     worker_faults: list[WorkerFault] = []
     for queue in queues:
         for _ in range(rng.randint(0, 4)):

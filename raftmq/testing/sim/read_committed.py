@@ -1,4 +1,4 @@
-"""Read-committed consumers of a transactional topic. They use raw stubs to read from any node in every fetch mode."""
+"""Read-committed consumers of a transactional topic. They use gRPC stubs to read from any node in every fetch mode."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ class Histories:
         return None if found is None else self.of(found.partitions[number].group)
 
     def ends(self) -> Iterator[bytes]:
-        """Yield a hash of each group's committed entries."""
+        """Yield a hash of each Raft group's committed entries."""
         for group, history in sorted(self._histories.items()):
             yield b"%d %d " % (group, len(history.chains)) + history.chains[-1]
 
@@ -248,7 +248,7 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
 
 
 def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """Add a backlog limit to the settings of a queue group, in two runs out of five."""
+    """Add a backlog limit to the settings of a work queue, in two runs out of five."""
     if rng.random() >= 0.4:
         return settings
     return replace(
@@ -287,7 +287,7 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
 
 
 def _lowest(machine: PartitionMachine) -> int:
-    """Return the lowest unfinished offset of any queue group, ignoring parked messages, or 0 without groups."""
+    """Return the lowest unfinished offset of any work queue, ignoring dead letters, or 0 without queues."""
     groups = machine.queues.groups.values()
     return min(
         (next((at for at in group.open if at not in group.parked.offsets), group.frontier) for group in groups),

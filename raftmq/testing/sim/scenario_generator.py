@@ -325,7 +325,7 @@ def _add_queue_features(rng: Random, plan: Plan) -> None:
 
 
 def _limit_queues(seed: int, plan: Plan) -> None:
-    """Choose the queue groups' backlog, expiry, lease and delay settings, each with a separate random generator."""
+    """Choose the work queues' backlog, expiry, lease and delay settings, each with a separate random generator."""
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")

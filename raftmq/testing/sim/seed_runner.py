@@ -274,7 +274,8 @@ Fault = Step | WorkerFault | Life | NetworkConditions
 
 
 def faults_of(plan: Plan) -> list[Fault]:
-    """Return everything in `plan` that can be removed to minimize a failure: faults, members and network errors."""
+    """Return everything in `plan` that can be removed to minimize a failure: faults, consumer group members and network
+    errors."""
     lives = () if plan.group is None else plan.group.lives
     return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
 

@@ -1,4 +1,4 @@
-"""Clients that use raw stubs to call random nodes, and retry only requests that have a message id.
+"""Clients that use raw gRPC stubs to call random nodes, and retry only requests that have a message id.
 
 They reach nodes that the real client avoids: lagging replicas, and leaders that do not know that they were deposed.
 Other clients in this module publish to an exchange while its bindings change.
@@ -24,7 +24,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 @frozen
 class StubClientPlan:
-    """The behaviour of one stub client. Times are in milliseconds."""
+    """The behaviour of one client that calls gRPC stubs directly. Times are in milliseconds."""
 
     topic: str
     partitions: int

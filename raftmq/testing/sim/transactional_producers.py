@@ -1,4 +1,4 @@
-"""Processes that write in transactions through raw stubs, to any node and with retries.
+"""Processes that write in transactions through raw gRPC stubs, to any node and with retries.
 
 They are killed, paused and restarted under the same id, and two of them may compete for one id. They behave like a
 careful application, with two exceptions: some repeat calls that were answered, and some try to abort after a commit

@@ -18,7 +18,8 @@ Counts = dict[str, int]
 
 
 class ProgressWatcher:
-    """Polls each queue and group in a separate task, so that one without a leader does not delay the others."""
+    """Polls each queue and consumer group in a separate task, so that one without a leader does not delay the
+    others."""
 
     def __init__(self, plan: ApplicationPlan, client: Client, recorder: Recorder) -> None:
         self._client = client
@@ -31,7 +32,7 @@ class ProgressWatcher:
 
     @property
     def idle(self) -> list[str]:
-        """The queues and groups that do not exist yet, or from which the application has not processed any message."""
+        """The queues and consumer groups that do not exist yet, or in which no message has been processed."""
         return [source for source in self._readers if not self._latest.get(source, {}).get("done")]
 
     async def run(self) -> None:

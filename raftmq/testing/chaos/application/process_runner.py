@@ -165,5 +165,6 @@ class ApplicationProcess:
 
 
 def _has_exited(pid: int) -> bool:
-    """Test a child without reaping it, so that its group id cannot be reused before its own children are killed."""
+    """Return whether a child process has exited. It is not reaped, so that its process group id cannot be reused before
+    its own children are killed."""
     return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None

@@ -1,4 +1,4 @@
-"""Takes an application through a run: setup, start, draining, and its own check."""
+"""Runs a user's application in a chaos experiment: sets it up, starts it, drains its backlog and runs its check."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Application:
         """The instances of each command, by its name."""
 
     async def start(self) -> None:
-        """Run the setup, start the processes, and wait until every queue and group shows progress.
+        """Run the setup, start the processes, and wait until every queue and consumer group shows progress.
 
         Raises ApplicationError if one of these steps fails, and OSError if a command cannot be run.
         """

@@ -67,7 +67,7 @@ class QueuePlan(Model):
 
     @property
     def address(self) -> tuple[str, str]:
-        """The topic and the queue group that implement the queue."""
+        """The topic that stores the queue's messages, and the name of the work queue (queue group) on that topic."""
         if self.amqp:
             return declarations.own_name(self.amqp), declarations.GROUP
         if self.sqs:

@@ -267,7 +267,7 @@ class OutliveFault(Fault[Outlive]):
 
 
 class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
-    """Cuts off a node until it needs a snapshot, by dropping frames inside the nodes instead of using proxies."""
+    """Cuts off a node until it needs a snapshot, by dropping peer messages inside the nodes, without proxies."""
 
 
 def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:

@@ -58,7 +58,7 @@ class MessagesFault(_Counted[Messages]):
 
 
 class SilenceFault(_Counted[Cut]):
-    """Cuts links without proxies. The connections stay open, and incoming frames are dropped or held."""
+    """Cuts links without proxies. The connections stay open, and incoming peer messages are dropped or buffered."""
 
     @classmethod
     def available(cls, plan: Cut, means: Capabilities) -> str:

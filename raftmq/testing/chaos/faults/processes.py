@@ -117,7 +117,8 @@ class RollingRestartFault(Fault[RollingRestart]):
 
 
 async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, Any]:
-    """Stop a node with SIGTERM, start it, and wait until it is ready. Returns the evidence of both processes."""
+    """Stop a node with SIGTERM, start it, and wait until it is ready. Returns details of the old and the new process,
+    which show that the restart happened."""
     before = processes.pid(node)
     by_itself = await processes.stop(node)
     status = processes.exit_status(node)

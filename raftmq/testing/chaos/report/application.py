@@ -26,7 +26,8 @@ def progress(history: History, step_us: int) -> list[charts.Bucket]:
 
 
 def output_lanes(axis: charts.Axis, history: History) -> str:
-    """Draw one lane per process, with a mark wherever it printed something. A mark's tooltip shows the lines."""
+    """Draw one timeline row per process, with a mark wherever it printed something. A mark's tooltip shows the
+    lines."""
     marks: defaultdict[str, defaultdict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
     for line in history.output:
         marks[line.process][int(axis.x(line.time)) // 3 * 3].append(line.text)
@@ -71,7 +72,7 @@ def timeline(history: History) -> str:
 
 
 def _resumption(history: History, healed: int) -> str:
-    """Describe how long the slowest queue or group took to resume after a fault."""
+    """Describe how long the slowest queue or consumer group took to resume after a fault."""
     times = [resumed_at(samples, healed) for samples in history.progress.values()]
     known = [time for time in times if time is not None]
     if len(known) < len(times):

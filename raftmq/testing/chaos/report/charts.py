@@ -242,7 +242,7 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
 
 
 def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]], windows: Sequence[Window]) -> str:
-    """Draw one lane per partition, with its leader in the node's colour and its unavailable periods in red below."""
+    """Draw one timeline row per partition, with its leader in the node's colour and its outages in red below."""
     names = sorted(set(leaders) | set(gaps), key=lambda name: (name != "/0", name))
     plot = LANE * len(names)
     height = plot + AXIS_HEIGHT

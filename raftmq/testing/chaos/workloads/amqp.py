@@ -256,7 +256,7 @@ class _Consumer(_Program):
         held.append((told.delivery_tag, about))
 
     def _settle(self, line: _Connection, held: Sequence[_Held]) -> list[int]:
-        """Settle the messages and return the operations of the acknowledgements.
+        """Acknowledge or requeue the messages, and return the history's operation numbers for the acknowledgements.
 
         For a requeued message, the only guarantee is that it is redelivered.
         """

@@ -41,7 +41,7 @@ def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
 
 
 def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """Return the coroutine that runs the group member with index `position` until it is cancelled."""
+    """Return the coroutine that runs the consumer group member with index `position` until it is cancelled."""
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Member(plan, load, group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
 
@@ -57,7 +57,7 @@ def group_name(number: int) -> str:
 
 @dataclass
 class CommittedOffsets:
-    """Polls a group's committed offsets and records them in the history."""
+    """Polls a consumer group's committed offsets and records them in the history."""
 
     load: Load
     name: str
@@ -145,7 +145,7 @@ class _Member:
                     await load.client_died(self.name, error)
 
     async def _live(self, client: Client) -> None:
-        """Join the group, read, and leave after a while. Once the load has ended, stay in the group."""
+        """Join the consumer group, read, and leave after a while. Once the load has ended, stay in the group."""
         consumer = client.group_consumer(
             self.load.topic,
             self.group,

@@ -1,4 +1,4 @@
-"""The workloads that use topics directly, without queue groups, consumer groups or transactions.
+"""The workloads that use topics directly, without work queues, consumer groups or transactions.
 
 They are steady producers, consumers, requests for end offsets, successive owners of one producer id, and clients that
 repeatedly create, list and delete topics.

@@ -1,8 +1,8 @@
-"""The queue workload: producers send messages, and workers lease and settle them.
+"""The queue workload: producers send messages, and workers lease them and acknowledge or reject them.
 
 Most workers process their messages normally. Some fail, some sleep past their lease and then acknowledge, and some
-never settle their messages. When the load ends, all of them work normally until only parked messages are left, which
-are those that the queue has set aside and no longer delivers.
+never acknowledge or reject their messages. When the load ends, all of them work normally until only dead letters are
+left.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) ->
 
 
 class WatchedQueue:
-    """A queue group on the workload topic. The run waits until it is drained, and then records what is left in it."""
+    """A work queue (queue group) on the workload topic. The run waits until it is drained, then records what is
+    left."""
 
     def __init__(self, load: Load, name: str) -> None:
         self.load = load
@@ -92,7 +93,7 @@ class WatchedQueue:
         load.last_readings.append(self.read_out)
 
     async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
-        """Create the queue group.
+        """Create the work queue.
 
         With `by_value`, its workers do not see offsets. With `key_runs`, they lease several messages of a key at once.
         """
@@ -117,12 +118,12 @@ class WatchedQueue:
                     return
 
     async def backlog(self, client: Client) -> int:
-        """Return the number of unfinished messages that are not parked (set aside). Raises RaftmqError."""
+        """Return the number of unfinished messages that are not dead-lettered. Raises RaftmqError."""
         _, counts = await client.queues.describe_group(self.load.topic, self.name)
         return sum(partition.backlog - partition.parked for partition in counts)
 
     async def read_out(self, client: Client) -> None:
-        """Record the remaining messages and the group's counts. Raises RaftmqError if a request fails."""
+        """Record the remaining messages and the queue's counts. Raises RaftmqError if a request fails."""
         load = self.load
         _, counts = await client.queues.describe_group(load.topic, self.name, timeout_ms=READ_TIMEOUT_MS)
         for bounds in counts:
@@ -257,7 +258,7 @@ class _Worker:
         }
 
     async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
-        """Acknowledge, release, retry or park (set aside) the message, or extend its lease, and record the call in the
+        """Acknowledge, release, retry or dead-letter the message, or extend its lease, and record the call in the
         history.
 
         `alone_ms` sets a lease for this message only.

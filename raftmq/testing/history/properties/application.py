@@ -86,7 +86,7 @@ def _without_faults_s(history: History, begin: int, end: int) -> float:
 
 
 def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
-    """Return when a queue or group first had no backlog, or advanced, after `since`. None means never.
+    """Return when a queue or consumer group first had no backlog, or advanced, after `since`. None means never.
 
     Progress counts from the first sample after `since`, because anything earlier may have preceded the fault.
     """

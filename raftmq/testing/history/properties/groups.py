@@ -31,7 +31,8 @@ def _partitions(history: History) -> Iterator[tuple[Group, str]]:
 
 
 def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
-    """For each of the ascending `times`, yield the highest-ranked commit or read that returned before it, or None."""
+    """For each of the ascending `times`, yield the offset commit or offset fetch with the highest `rank` among those
+    that returned before it, or None."""
     by_return = deque(sorted(facts, key=attrgetter("returned")))
     highest = None
     for time in times:

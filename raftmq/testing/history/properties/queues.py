@@ -1,9 +1,9 @@
-"""Checks the deliveries and settlements of queue groups (properties Q1 to Q8 and Q10).
+"""Checks the deliveries and acknowledgements of work queues (queue groups; properties Q1 to Q8 and Q10).
 
 A worker receives a message under a *lease*, which a delivery token identifies. It then *settles* the message: it
-acknowledges, releases, retries or parks it. A *parked* message is set aside and no longer delivered. A message is
-*closed* once it is acknowledged or parked. A *late* acknowledgement is one that is sent after its lease has expired,
-which some groups accept.
+acknowledges, releases, retries or dead-letters it. A dead letter (state ``parked``) stays stored but is no longer
+delivered. A message is *closed* once it is acknowledged or dead-lettered. A *late* acknowledgement is one that is sent
+after its lease has expired, which some queues accept.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 def queue_tokens(history: History) -> Findings:
     """Q1. A delivery token, which identifies one lease of a message, belongs to only one worker.
 
-    No token is given to two workers, and at most one kind of settlement (acknowledge, release, retry or park) is
+    No token is given to two workers, and at most one kind of settlement (acknowledge, release, retry or dead-letter) is
     accepted for it. A settlement that is sent while a worker holds the message under a newer token is rejected, unless
-    it repeats an earlier one. In groups that accept acknowledgements after a lease has expired, queue-leases checks
+    it repeats an earlier one. In queues that accept acknowledgements after a lease has expired, queue-leases checks
     those instead.
     """
     found = Findings()
@@ -79,9 +79,9 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
 
 
 def queue_no_redelivery(history: History) -> Findings:
-    """Q2. A message is never delivered again once a worker has acknowledged it or parked it (set it aside).
+    """Q2. A message is never delivered again once a worker has acknowledged or dead-lettered it.
 
-    In groups that accept acknowledgements after a lease has expired, queue-leases checks those instead.
+    In queues that accept acknowledgements after a lease has expired, queue-leases checks those instead.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -109,7 +109,7 @@ def queue_no_redelivery(history: History) -> Findings:
 
 def queue_no_vanish(history: History) -> Findings:
     """Q3. No message is lost. In the end, every record that was acknowledged to its producer was acknowledged by a
-    worker, had an acknowledgement with an unknown outcome, or is parked (set aside, but still stored).
+    worker, had an acknowledgement with an unknown outcome, or is still stored as a dead letter.
 
     Messages that are still in flight when the experiment times out are inconclusive.
     """
@@ -158,7 +158,7 @@ def queue_attempts(history: History) -> Findings:
     """Q4. A message's attempt number grows with every delivery, and its failure count is the number of its accepted
     retries and expired leases.
 
-    The group stops delivering the message (parks it) exactly when its failures reach the limit or a worker asks for
+    The queue dead-letters the message exactly when its failures reach the limit or a worker asks for
     that.
     """
     found = Findings()
@@ -236,9 +236,9 @@ def _parked(queue: Queue, found: Findings) -> None:
 def queue_leases(history: History) -> Findings:
     """Q5. Leases of one message do not overlap if clocks run at the same rate.
 
-    No worker receives a message before the previous holder has settled it or its lease has ended by that holder's
-    monotonic clock. An acknowledgement that is sent after its lease has expired is never accepted while another worker
-    holds the message or will receive it.
+    No worker receives a message before the previous holder has acknowledged or rejected it, or its lease has ended by
+    that holder's monotonic clock. An acknowledgement that is sent after its lease has expired is never accepted while
+    another worker holds the message or will receive it.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -297,7 +297,7 @@ STATES = ("done", "ready", "waiting", "leased", "delayed", "parked", "unseen")
 
 def queue_counts(history: History) -> Findings:
     """Q6. The counts add up. When the cluster is idle, every record of a partition is done, ready, waiting, leased,
-    delayed, parked or not seen yet.
+    delayed, dead-lettered or not yet read by the queue.
 
     The counts of acknowledgements and retries match the responses that workers received, allowing for unknown outcomes.
     """
@@ -345,12 +345,12 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
 
 
 def queue_key_order(history: History) -> Findings:
-    """Q7. A group that is ordered by key delivers the messages of each key in offset order, and delivers the next one
+    """Q7. A queue that is ordered by key delivers the messages of each key in offset order, and delivers the next one
     only when it is finished with the previous one.
 
-    It is finished with a message that is acknowledged, set aside (parked), dropped, or has failed for the last time. If
+    It is finished with a message that is acknowledged, dead-lettered, dropped, or has failed for the last time. If
     workers lease several messages of a key at once, an earlier one may be delivered again, but not once a later one is
-    acknowledged or parked.
+    acknowledged or dead-lettered.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -363,7 +363,7 @@ def _key_order(queue: Queue, found: Findings) -> None:
     closed = _closed(queue)
     last: dict[tuple[str, str], Delivery] = {}
     furthest: dict[tuple[str, str], tuple[int, int]] = {}
-    """For each key, the highest offset that is certainly acknowledged or parked, and since when."""
+    """For each key, the highest offset that is certainly acknowledged or dead-lettered, and since when."""
     for delivery in sorted(
         queue.deliveries, key=lambda delivery: (delivery.partition, delivery.lease, delivery.offset)
     ):
@@ -391,8 +391,8 @@ def _key_order(queue: Queue, found: Findings) -> None:
 
 
 def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
-    """Return when the worker got the confirmation of an acknowledgement or park that it sent within the original lease,
-    or None if it got none.
+    """Return when the worker got the confirmation of an acknowledgement or dead-letter request that it sent within the
+    original lease, or None if it got none.
     """
     for settlement in queue.said(delivery):
         if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and settlement.invoked < delivery.until:
@@ -401,9 +401,10 @@ def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
 
 
 def _closed(queue: Queue) -> dict[Message, int]:
-    """Return the earliest time at which a worker may have acknowledged or parked each delivered message.
+    """Return the earliest time at which a worker may have acknowledged or dead-lettered each delivered message.
 
-    Messages that ended up parked or dropped are left out, because only the group knows when their last lease expired.
+    Messages that ended up dead-lettered or dropped are left out, because only the broker knows when their last lease
+    expired.
     """
     closed = {delivery.message: delivery.time + 2**62 for delivery in queue.deliveries}
     for message, left in queue.left.items():

@@ -120,7 +120,8 @@ class Invariant:
     name: ClassVar[str] = ""
 
     def saw(self, sight: ReplicaObservation) -> None:
-        """Called when a replica's log, persisted state, applied state or known leader has changed (see ``checker``)."""
+        """Called when a replica's log, persisted state, applied state or known leader has changed (see
+        ``invariant_checker``)."""
 
     def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         """Called once for each committed entry of a partition, in order, when the first replica knows of the commit."""

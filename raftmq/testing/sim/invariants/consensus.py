@@ -16,7 +16,7 @@ from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 
 class ElectionSafety(Invariant):
-    """R1: at most one replica leads a group in a term (Raft, section 5.2: Election Safety). No exception."""
+    """R1: at most one replica leads a Raft group in a term (Raft, section 5.2: Election Safety). No exception."""
 
     name = "R1 election safety"
 
@@ -154,7 +154,7 @@ class StateMachineSafety(Invariant):
 
 
 def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
-    """Return whether this row of a partition's stored state may legitimately differ between replicas.
+    """Return whether this key-value pair of a partition's persisted state may legitimately differ between replicas.
 
     That is the case for an aborted transaction, which others may already have compacted away (see
     ``PartitionMachine.log_begins``).

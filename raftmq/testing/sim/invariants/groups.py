@@ -43,7 +43,8 @@ class OnlyGrowing(Invariant):
 
 
 class OneOwner(Invariant):
-    """O4: a coordinator records only members of the group as owners or assignees of partitions. No exception."""
+    """O4: a coordinator records only members of the consumer group as owners or assignees of partitions. No
+    exception."""
 
     name = "O4 one owner"
 
@@ -66,9 +67,10 @@ State = list[tuple[object, ...]]
 
 
 class EqualGroups(Invariant):
-    """O6: coordinator replicas that have applied the same entries hold the same groups.
+    """O6: coordinator replicas that have applied the same entries have the same consumer group state.
 
-    A replica that loads the rows of another one reaches the same state and would write the same rows. No exception.
+    A replica that loads the persisted state of another one reaches the same state and would persist the same data. No
+    exception.
     """
 
     name = "O6 equal groups"

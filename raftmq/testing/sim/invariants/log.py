@@ -127,10 +127,10 @@ class LogStart(Invariant):
     """L13: only a prefix of a log is deleted, and no more than the retention settings or an operator allow.
 
     The log start offset and the first entry on a disk never decrease. An entry is not removed while it is uncommitted
-    or its records are readable. Records are removed by a trim entry, which is checked against the entries before it: a
-    topic without limits keeps everything, one with an age limit keeps all younger records, and one with a size limit
-    keeps that many bytes. Any other removal must have been requested by an operator. A read below the start returns
-    both bounds and never other records.
+    or its records are readable. Records are removed by a retention entry (``TrimCommand``), which is checked against
+    the entries before it: a topic without limits keeps everything, one with an age limit keeps all younger records, and
+    one with a size limit keeps that many bytes. Any other removal must have been requested by an operator. A read below
+    the start returns both bounds and never other records.
 
     Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. When a full
     partition drops its oldest records, or queue groups remove acknowledged ones, ``WithinDepth`` and
@@ -143,7 +143,7 @@ class LogStart(Invariant):
         self._histories = histories
         self._newest: dict[GroupId, Offset] = {}
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
-        """The index up to which trims were checked, and the highest log start that they request."""
+        """The index up to which retention entries were checked, and the highest log start that they request."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         replica, machine = sight.group, sight.group.machine
@@ -318,7 +318,7 @@ class WithinDepth(Invariant):
             self._check_dropped(plan, final)
 
     def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
-        """Check that a queue group skipped no more records than the nodes dropped to enforce the backlog limit.
+        """Check that a work queue skipped no more records than the nodes dropped to enforce the backlog limit.
 
         This assumes that nothing else removes records.
         """

@@ -115,8 +115,8 @@ class Topics(Invariant):
 
 
 class ToldLeaders(Invariant):
-    """C4: all nodes report the same, correct leader for a group in a term, and a process never goes back to an older
-    term.
+    """C4: all nodes report the same, correct leader for a Raft group in a term, and a process never goes back to an
+    older term.
 
     No exception.
     """

@@ -1,8 +1,8 @@
-"""The invariants of queue groups (Q1 to Q9 and Q11 to Q13), checked against the workers' responses and the log.
+"""The invariants Q1 to Q9 and Q11 to Q13 of work queues (queue groups), checked against responses and the log.
 
-A worker *settles* a message by acknowledging, releasing, retrying or parking it. A *parked* message is set aside and
-not delivered again unless an operator *redrives* it, which puts it back into the queue. A *reset* moves a group to
-another offset.
+A worker *settles* a message by acknowledging, releasing, retrying or dead-lettering it. A dead letter (state
+``parked``) stays in its queue and is not delivered again unless an operator *redrives* it, which puts it back into the
+queue. A *reset* moves a queue to another offset.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ class ExclusiveToken(Invariant):
 
 
 class NoRedelivery(Invariant):
-    """Q2: once a worker has acknowledged a message or set it aside (parked it), the message is not delivered again.
+    """Q2: once a worker has acknowledged or dead-lettered a message, the message is not delivered again.
 
-    The exceptions are a reset of the group and a redrive of the message. See ``queue_no_redelivery``.
+    The exceptions are an offset reset of the queue and a redrive of the message. See ``queue_no_redelivery``.
     """
 
     name = "Q2 no redelivery"
@@ -82,7 +82,7 @@ class NoVanish(Invariant):
     """Q3: no message is lost.
 
     In the end, every record from the group's start on was acknowledged by a worker, had an acknowledgement with an
-    unknown outcome, or is still held by the group as a parked message.
+    unknown outcome, or is still in the queue as a dead letter.
 
     Exceptions: the group drops messages that expire, fail too often or exceed its limit; the message was purged, or
     cancelled before it was due; a transaction acknowledged it; it was moved to the dead-letter topic; it is not due
@@ -128,7 +128,8 @@ class NoVanish(Invariant):
 
 
 def _is_too_old(settings: QueueSettings, truth: QueueLog, offset: int, wall_ms: int) -> bool:
-    """Return whether a message has reached the group's TTL, which counts from its append or its later due time."""
+    """Return whether a message has reached the queue's TTL, counted from its append or its scheduled delivery time,
+    whichever is later."""
     since_ms = max(truth.appended[offset], truth.due_ms(offset, settings.delay_ms))
     return 0 < settings.message_ttl_ms <= wall_ms - since_ms
 
@@ -137,10 +138,10 @@ class Attempts(Invariant):
     """Q4: the attempt and failure counts of a delivery agree with the log.
 
     The attempt number is the number of times that the message was leased, less those in which it was released before
-    the application saw it. Failures are accepted retries and expired leases. The group stops delivering a message
-    (parks it) when its failures reach the limit or a worker asks for that, and earlier only because of a limit on age,
-    depth or deliveries (see ``Limits``). Exceptions: some groups drop such messages, and some do not count an expired
-    lease as a failure.
+    the application saw it. Failures are accepted retries and expired leases. The queue dead-letters a message when its
+    failures reach the limit or a worker asks for that, and earlier only because of a limit on age, backlog or
+    deliveries (see ``Limits``). Exceptions: some groups drop such messages, and some do not count an expired lease as a
+    failure.
     """
 
     name = "Q4 attempts"
@@ -177,10 +178,10 @@ WHOLE_EVERY = 4
 
 
 class OnePlace(Invariant):
-    """Q6: every message that a queue group has seen is either finished or in exactly one state, such as ready, leased,
-    delayed or parked, and the group's counts add up.
+    """Q6: every message that a work queue has read from the log is either finished or in exactly one state, such as
+    ready, leased, delayed or dead-lettered, and the queue's counts add up.
 
-    Replicas that have applied the same entries have the same delivery state and would write the same rows. No
+    Replicas that have applied the same entries have the same delivery state and would persist the same data. No
     exception.
 
     A full check takes time linear in the number of unfinished messages, so it runs only at every fourth log index and
@@ -232,7 +233,7 @@ class OnePlace(Invariant):
 
 
 class KeyOrder(Invariant):
-    """Q7: a group that is ordered by key delivers the messages of each key in offset order, and delivers the next one
+    """Q7: a queue that is ordered by key delivers the messages of each key in offset order, and delivers the next one
     only when it is finished with the previous one (see ``queue_key_order``).
 
     In the log, no message is acknowledged while an earlier one with its key still awaits delivery. Exceptions: the
@@ -373,13 +374,13 @@ class EffectivelyOnce(Invariant):
 
 
 class DeadLetters(Invariant):
-    """Q9: parked messages reach the dead-letter topic.
+    """Q9: dead-lettered messages reach the dead-letter topic.
 
-    Every message that is still set aside (parked) at the end has a copy there. A message has at least as many copies as
-    leaders have recorded, each with its key, its value and a reason. A message that is removed after being copied is
-    therefore always in one of the two places. A message has no more copies than the number of times that it was parked.
-    If a leader dies while copying, the message id of the copy deduplicates it. Exception: copies that share a request
-    with others may be duplicated.
+    Every dead letter that is still in its queue at the end has a copy in that topic. A message has at least as many
+    copies as leaders have recorded, each with its key, its value and a reason. A message that is removed after being
+    copied is therefore always in one of the two places. A message has no more copies than the number of times that it
+    was dead-lettered. If a leader dies while copying, the message id of the copy deduplicates it. Exception: copies
+    that share a request with others may be duplicated.
     """
 
     name = "Q9 dead letters"
@@ -427,12 +428,12 @@ class DeadLetters(Invariant):
 
 
 class Limits(Invariant):
-    """Q11: a queue group delays, expires and drops messages exactly as its settings specify.
+    """Q11: a work queue delays, expires and drops messages exactly as its settings specify.
 
     By the log's timestamps, no message is delivered before it is due, or expires before it has been due for the whole
     time to live. On overflow, as many messages or bytes of values stay as the limit allows. No message exceeds the
-    delivery limit between redrives, and none is parked for its deliveries before it reaches that limit. Exception: a
-    redriven message is due at once.
+    delivery limit between redrives, and none is dead-lettered for its deliveries before it reaches that limit.
+    Exception: a redriven message is due at once.
     """
 
     name = "Q11 limits of a group"
@@ -482,8 +483,8 @@ class Limits(Invariant):
 
 
 class OneActiveWorker(Invariant):
-    """Q12: in a group with a single active worker, no worker receives messages of a partition while another holds some,
-    even across leader changes.
+    """Q12: in a queue with a single active worker, no worker receives messages of a partition while another has some in
+    flight, even across leader changes.
 
     Exception: the other worker has begun to close.
     """

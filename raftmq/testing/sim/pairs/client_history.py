@@ -1,4 +1,4 @@
-"""Records the clients' requests and responses in a simulation of combined features (a pair run).
+"""Records the clients' requests and responses in a simulation that combines broker features on one topic.
 
 Times are microseconds of virtual time.
 """
@@ -79,7 +79,7 @@ class Completion(Request):
 
 
 class Delivery(NamedTuple):
-    """The delivery of a message to a queue group or a consumer group."""
+    """The delivery of a message to a work queue or a consumer group."""
 
     group: str
     message: Message

@@ -1,4 +1,4 @@
-"""The queue workers and consumer group members in a simulation of combined features (a pair run).
+"""The queue workers and consumer group members in a simulation that combines broker features on one topic.
 
 Until its task is stopped, each of them is slow, retries messages or lets leases expire. After that it completes
 every message at once, so that the topic is drained.
@@ -118,7 +118,7 @@ class TokenWorker:
 
 
 async def work_in_transactions(context: Context, task: Task, group: str) -> None:
-    """Acknowledge messages of a queue group in transactions that also write a result, until the task is stopped."""
+    """Acknowledge queue messages in transactions that also write an output record, until the task is stopped."""
     writer = Writer(context, task)
 
     async def body(message: QueueMessage, transaction: Transaction, number: int) -> None:
@@ -146,8 +146,7 @@ async def work_in_transactions(context: Context, task: Task, group: str) -> None
 async def _complete(
     context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
 ) -> None:
-    """Record that a transaction completes `message`, by an acknowledgement or an offset commit, and write its
-    result."""
+    """Record that a transaction acknowledges `message` or commits its offset, and write an output record for it."""
     completion = Completion(invoked=context.now(), group=group, message=message, transaction=number)
     context.journal.completions.append(completion)
     await writer.send_result(transaction, number)

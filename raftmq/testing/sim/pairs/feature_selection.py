@@ -39,7 +39,7 @@ class PairPlan:
     limits_queue_group: bool = False
     """The depth limit is set on the first queue group, if there is one, instead of the topic."""
     maintenance_ms: int = 100
-    """How often leaders look for records to trim or compact."""
+    """How often leaders look for records to delete (retention) or compact."""
     restored_nodes: int = 1
     """The size of the cluster that a backup is restored to."""
 
@@ -53,7 +53,7 @@ class PairPlan:
 
 
 def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:
-    """Decide whether this seed tests combined features. If so, that workload replaces the other clients of `plan`."""
+    """Decide whether this seed tests combined features. If so, that workload replaces the scenario's other clients."""
     if rng.random() >= SHARE:
         return None
     features = _draw_features(rng)

@@ -1,4 +1,4 @@
-"""Checks a simulation of combined features, by comparing the clients' journal, the logs and a final read.
+"""Checks a simulation of combined features, by comparing the clients' request history, the logs and a final read.
 
 The same properties hold for every set of features. A feature can only add a stated reason why a record may be missing.
 """
@@ -82,7 +82,7 @@ class Checks:
         self._timing()
 
     def _writes(self) -> None:
-        """P1: An acknowledged record is stored once, unchanged, where its receipt says. A refused record is not stored.
+        """P1: An acknowledged record is stored once, unchanged, at the acknowledged offset. A rejected one is not.
 
         A record may have gone with a deleted topic, unless it was sent after the new topic had been created.
         """
@@ -138,7 +138,7 @@ class Checks:
             _require(record.message in found or is_removable, name, f"{record} is lost")
 
     def _table(self) -> None:
-        """P4: A table of a compacted topic has the newest value of each key, and no key that was deleted."""
+        """P4: A key-value view of a compacted topic has the newest value of each key, and no key that was deleted."""
         if not self._context.compacts:
             return
         candidates: dict[bytes, list[Stored]] = defaultdict(list)
@@ -152,7 +152,8 @@ class Checks:
             _require(value in allowed, "P4 table", f"a table has {value!r} for {key!r}, whose newest is {newest}")
 
     def _deliveries(self) -> None:
-        """P5: A group receives only visible records, and never one that it completed before the request."""
+        """P5: A queue or consumer group receives only committed records, and never one that it had acknowledged or
+        committed before it sent the fetch request."""
         name = "P5 deliveries"
         completed: dict[tuple[str, Message], int] = {}
         for completion in self._journal.completions:
@@ -166,7 +167,8 @@ class Checks:
             _require(delivery.asked < since, name, f"{delivery} was completed at {since}")
 
     def _completions(self) -> None:
-        """P6: Every group completes every visible record, and does so in at most one committed transaction."""
+        """P6: Every queue and consumer group acknowledges or commits every readable record, and does so in at most one
+        committed transaction."""
         name = "P6 completions"
         attempted, transacted = set[tuple[str, Message]](), Counter[tuple[str, Message]]()
         for completion in self._journal.completions:
@@ -188,7 +190,7 @@ class Checks:
                 self._context.counts[f"completions by {group}"] += is_done
 
     def _timing(self) -> None:
-        """P7: No message is delivered before its scheduled time, or during the lease that a worker set for it alone.
+        """P7: No message is delivered before its scheduled time, or while a per-message lease on it is active.
 
         Leases are checked only if no clock runs more than 10 % fast, with a margin for that.
         """
@@ -234,7 +236,8 @@ class Checks:
         return DROP_OLDEST in self._context.features and is_deep and self._is_trimmed(record)
 
     def _may_miss(self, group: str, record: Stored) -> bool:
-        """Whether the documented retention rules allow `record` to be removed before `group` has completed it."""
+        """Whether the documented retention rules allow `record` to be deleted before the queue or consumer group
+        `group` has processed it."""
         is_consumer_group = group == CONSUMER_GROUP_NAME
         if self._is_dropped(record) or (is_consumer_group and self._is_compactable(record)):
             return True

@@ -146,7 +146,7 @@ class Mirroring:
         await until_done(delete)
 
     async def promote(self, task: Task) -> None:
-        """Promote the copy of the drained topic while its mirror is running, and use it."""
+        """Fail over to the mirrored copy once it has caught up, while the mirror is still running, and use the copy."""
         client, destination = task.client, Destination(task.client)
 
         async def is_complete() -> bool:
@@ -181,7 +181,7 @@ class Mirroring:
                     raise Violated(f"P9 mirror: partition {partition} has {committed}, but its copy has {copy}")
 
     async def _drain_late_group(self, client: Client) -> None:
-        """Let a new queue group read the copy from its start, through all gaps."""
+        """Let a new work queue consume the mirrored topic from its start, across all gaps in its offsets."""
         async with client.queue(COPY, group=LATE_GROUP) as worker:
             while any(counts.backlog for counts in (await client.queues.describe_group(COPY, LATE_GROUP))[1]):
                 while (message := await worker.get(200)) is not None:

@@ -53,7 +53,7 @@ async def _delete(context: Context, task: Task, priority: int) -> None:
 
 async def unapplied(context: Context) -> str:
     """Check that partitions apply the highest-priority policy, and that policies leave the settings configured on each
-    queue group unchanged. Return a description of the first problem, or "".
+    work queue unchanged. Return a description of the first problem, or "".
     """
     image, own = context.cluster.checker.histories.metadata(), context.queue_groups()
     policy, topic = max(image.policies.values(), key=lambda policy: policy.priority), image.topics[TOPIC]

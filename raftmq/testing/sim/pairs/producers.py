@@ -1,4 +1,4 @@
-"""The producers in a simulation of combined features (a pair run)."""
+"""The producers in a simulation that combines broker features on one topic."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RESULT_KEY = b"result"
 """The key of the records that consumers write in their transactions."""
 
 Body = Callable[[Transaction, int], Awaitable[None]]
-"""The work of a transaction. It is called with the transaction and its index in the journal."""
+"""The work of a transaction. It is called with the transaction and its index in the request history."""
 
 
 class _Abort(Exception):
@@ -35,7 +35,7 @@ class _Abort(Exception):
 
 
 class Writer:
-    """Writes records for one client, and enters each in the journal."""
+    """Writes records for one client, and adds each write to the request history."""
 
     def __init__(self, context: Context, task: Task) -> None:
         self._context = context
@@ -115,7 +115,7 @@ class Writer:
             write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
 
     async def transaction(self, body: Body, *, commits: bool, consumer: GroupConsumer | None = None) -> bool:
-        """Run `body` in a transaction, and enter the outcome in the journal. Returns whether the transaction began."""
+        """Run `body` in a transaction, and add the outcome to the request history. Returns whether it began."""
         context, has_begun = self._context, False
         request, number = Request(invoked=context.now()), len(context.journal.transactions)
         context.journal.transactions.append(request)
@@ -136,7 +136,7 @@ class Writer:
         return has_begun
 
     async def send_result(self, transaction: Transaction, number: int) -> None:
-        """Add a result record to a transaction that completes a message, to reveal later whether it committed."""
+        """Write an output record in a transaction that consumes a message, to reveal later whether it committed."""
         write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
         await self.send(transaction, write)
 

@@ -19,8 +19,8 @@ from raftmq.testing.sim.world.process import WALL_START_MS
 def restored_cluster(original: SimCluster, directory: Path, nodes: int) -> SimCluster:
     """Return a cluster of `nodes` whose disks hold the backup in `directory`. It is not started yet.
 
-    It has no faults. Its clocks continue from those of `original`, and its histories from the entries that the
-    original had trimmed. The invariants on replicas are switched off, because they expect to see a log from its start.
+    It has no faults. Its clocks continue from those of `original`, and its histories from the entries that the original
+    had deleted. The invariants on replicas are switched off, because they expect to see a log from its start.
     """
     old = original.plan
     plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)

@@ -1,4 +1,4 @@
-"""Runs the phases of a simulation that combines several features on one topic (a pair run).
+"""Runs the phases of a simulation that combines several broker features on one topic.
 
     create the topic -> clients, operator and faults -> drain -> write to every partition -> final read -> checks
 
@@ -171,7 +171,8 @@ class PairRun:
         return logs
 
     async def _drain(self, task: Task) -> FinalRead:
-        """P8: Nothing is stuck. Groups catch up, every partition accepts a record, and background removal finishes."""
+        """P8: Nothing is stuck. Consumers catch up, every partition accepts a record, and retention and compaction
+        finish."""
         context, client, writer = self._context, task.client, Writer(self._context, task)
         if feature_catalog.DEPTH_LIMIT in context.features and feature_catalog.TRANSACTIONS in context.features:
             await self._until(partial(self._backlog, client))
@@ -203,7 +204,7 @@ class PairRun:
             await asyncio.sleep(POLL_S)
 
     async def _backlog(self, client: Client) -> str:
-        """Describe work that is left for a group, or a transaction that is still open."""
+        """Describe the backlog that is left in a queue or consumer group, or a transaction that is still open."""
         context = self._context
         for partition in self._partitions():
             for node in self._cluster.serving(partition.group):

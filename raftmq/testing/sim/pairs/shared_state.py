@@ -1,4 +1,4 @@
-"""The state that clients share in a simulation of combined features (a pair run)."""
+"""The state that clients share in a simulation that combines broker features on one topic."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Context:
         return WALL_START_MS + self.cluster.agenda.now // 1000
 
     def queue_groups(self) -> dict[str, QueueSettings]:
-        """Return the settings of the topic's queue groups by name. They never park or drop a message."""
+        """Return the settings of the topic's work queues by name. They never dead-letter or drop a message."""
         plan = self.plan
         common = QueueSettings(lease_ms=plan.lease_ms, attempts_max=0, late_acks=plan.late_acks)
         groups: dict[str, QueueSettings] = {}

@@ -205,11 +205,11 @@ class SimCluster:
 
     @property
     def assemblies(self) -> list[ObservedCore]:
-        """The broker cores (``NodeCore``) of the running nodes that belong to a cluster."""
+        """The broker instances (``NodeCore``) of the running nodes that have joined a cluster."""
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:
-        """Return the nodes that currently serve as the group's leader, except paused ones."""
+        """Return the nodes that currently serve as the Raft group's leader, except paused ones."""
         return [
             node
             for node in self.nodes.values()
@@ -257,8 +257,8 @@ class SimCluster:
             raise Failure(f"{process.name} raised") from process.loop.failures[0]
 
     def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
-        """Add a peer frame to the trace when it arrives, and return it, after encoding and decoding it if the plan asks
-        for that."""
+        """Add an arriving peer message to the event trace and return it, serialized and parsed again if the scenario
+        asks for that."""
         self.note(f"{source.name}>{target.number}", describe(channel, frame))
         if not self.plan.through_codec:
             return frame

@@ -86,7 +86,7 @@ KEEPALIVE_MICROS = (1_300_000, 2_300_000)
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """One accepted connection of one channel, with the frames that are held back on it."""
+    """One accepted connection between two nodes, with the messages that it buffers while its link is cut."""
 
     dialer: Dialer
     target: NodeProcess
@@ -139,7 +139,7 @@ class Network:
                 self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
 
     def heal(self, source: int, target: int) -> None:
-        """Restore one link. Held frames are delivered, and the streams of a link that dropped data are closed."""
+        """Restore one link. Buffered messages are delivered, and the streams of a link that dropped data are closed."""
         how = self._cuts.pop((source, target), None)
         streams = list(self._streams.get((source, target), []))
         for stream in [*self._limbo.pop((source, target), []), *streams]:

@@ -194,7 +194,7 @@ class SimNode:
         return True
 
     def _lose(self, groups: Iterable[GroupId], *, silently: bool = False) -> None:
-        """Kill the process, and record that the disk loses data of `groups`."""
+        """Kill the process, and record that the disk loses data of the Raft groups `groups`."""
         self._held.update(groups)
         self.kill(silently=silently)
         self._has_started_since = False
@@ -381,7 +381,7 @@ class NodeProcess(Process):
         return True
 
     def takes(self, stream: Stream) -> bool:
-        """Return whether frames of this stream are still accepted."""
+        """Return whether this peer connection is still the current one, so that its messages are accepted."""
         dialer = stream.dialer
         return self._streams.get((dialer.source.info.node, dialer.channel)) is stream
 

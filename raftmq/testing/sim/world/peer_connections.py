@@ -1,4 +1,4 @@
-"""A simulated node's connections to its peers. They implement ``assembly.Links`` in place of the gRPC transport.
+"""A simulated node's connections to its peers. They implement ``wiring.Links`` in place of the gRPC transport.
 
 Snapshots are sent in parts, over connections that can break at any moment.
 """
@@ -197,7 +197,7 @@ class Transfer:
         self._taken: asyncio.Future[None] | None = None
 
     async def parts(self) -> AsyncGenerator[SnapshotPart, None]:
-        """Yield the parts on the target's loop. Raises RaftmqError if the stream breaks."""
+        """Yield the snapshot's chunks on the receiving node's event loop. Raises RaftmqError if the stream breaks."""
         call = self._target.loop.create_task(
             self._network.call(self._target, self._source, self._serve, STREAM_TIMEOUT_S)
         )
@@ -214,7 +214,7 @@ class Transfer:
             call.cancel()
 
     async def _next(self) -> bytes | None:
-        """Return the next part, or None after the last one."""
+        """Return the next chunk of the snapshot, or None after the last one."""
         try:
             async with asyncio.timeout(SILENCE_S):
                 return await self._arrived.get()
@@ -222,7 +222,7 @@ class Transfer:
             raise Unavailable("the node that sends the snapshot stopped responding") from None
 
     async def _serve(self, source: NodeProcess) -> bytes:
-        """Send the parts. This runs on the source's loop."""
+        """Send the snapshot's chunks. This runs on the sending node's event loop."""
         self._serving = source
         async for part in source.started(self._target.number).snapshots.send(self._group, self._first):
             self._taken = source.loop.create_future()
@@ -246,7 +246,7 @@ class Transfer:
             self._taken.set_result(None)
 
     def _is_up(self) -> bool:
-        """Return whether both directions are intact.
+        """Return whether the network link between the two nodes works in both directions.
 
         Data that a cut link drops is lost, so the connection eventually breaks.
         """

@@ -220,7 +220,7 @@ class Trace:
         self._lines.append((micros, who, what))
 
     def fold(self, contents: bytes) -> None:
-        """Add data that has no event of its own to the hash."""
+        """Add data to the trace's hash without recording an event."""
         self._hash.update(contents)
 
     @property

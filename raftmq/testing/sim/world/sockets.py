@@ -1,6 +1,6 @@
-"""Simulated TCP connections from clients to the Kafka, AMQP and SQS front ends of a node.
+"""Simulated TCP connections from clients to the Kafka, AMQP and SQS listeners of a node.
 
-Both ends are asyncio transports, so the front ends run unchanged. Bytes arrive in order, after the network's latency.
+Both ends are asyncio transports, so the listeners run unchanged. Bytes arrive in order, after the network's latency.
 A connection is reset when the node's process dies, or when bytes meet a link that is cut.
 """
 
@@ -109,7 +109,7 @@ class SimSocket(asyncio.Transport):
 async def open_connection(
     network: Network, client: Process, node: int, port: int
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect `client` to a front end of `node`, like ``asyncio.open_connection``.
+    """Connect `client` to a listener of `node`, like ``asyncio.open_connection``.
 
     Raises ConnectionRefusedError if the node is down or does not listen at `port` yet.
     """
