@@ -74,7 +74,7 @@ async def start_cluster(
             if left == 1 or asyncio.get_running_loop().time() > gives_up:
                 raise
             view.note(f"retrying the cluster start on other ports: {error}")
-    raise AssertionError("the last attempt returns or raises")
+    raise AssertionError("unreachable: the last attempt to start the cluster must return or raise")
 
 
 async def _ready(processes: Processes) -> None:

@@ -466,8 +466,7 @@ class StrikeApplication(Timed):
     def _cuts_everything(self) -> Self:
         if self.manner == "cut" and (self.count > 1 or (self.process and not self.after_output)):
             raise ValueError(
-                "the manner 'cut' disconnects the whole application from the cluster, so it takes no 'process' or "
-                "'count'"
+                "'manner: cut' disconnects the whole application from the cluster, so it takes no 'process' or 'count'"
             )
         return self
 

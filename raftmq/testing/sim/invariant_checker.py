@@ -159,7 +159,7 @@ class Checker:
             self._halted.add(replica)
             self.states["replicas halted over damage"] = len(self._halted)
             return
-        raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
+        raise AssertionError(f"{process.name}: Raft group {replica.id} halted: {replica.halted}")
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
@@ -192,7 +192,7 @@ class Checker:
         try:
             return replica.entry(index) or sight.process.node.store.peek(replica.generation, index)
         except IndexError:
-            where = f"group {replica.id} on {replica.me}"
+            where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 
     def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:

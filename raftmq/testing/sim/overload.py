@@ -45,7 +45,7 @@ class Overload:
         terms, before = self._newest_terms(), self._terms
         replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
         if replaced:
-            raise Violated(f"overload: groups {replaced} changed leaders repeatedly although no node was down")
+            raise Violated(f"overload: Raft groups {replaced} changed leaders repeatedly although no node was down")
         sends = self._cluster.checker.oracle.sends.values()
         acknowledged = sum(send.answer is Answer.OK for send in sends)
         if part > 1 and acknowledged == self._acknowledged:

@@ -49,7 +49,7 @@ class Cluster:
     def __enter__(self) -> Self:
         self._cluster.start()
         if not self._cluster.run(int(FORM_S * 1_000_000), self._is_formed):
-            raise TimeoutError("the cluster did not form")
+            raise TimeoutError(f"the simulated cluster did not form within {FORM_S:g} s of virtual time")
         return self
 
     def __exit__(

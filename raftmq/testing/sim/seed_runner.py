@@ -292,7 +292,7 @@ def shrink(
     faults = faults_of(plan)
     result = run_plan(plan)
     if result.passed:
-        raise ValueError(f"seed {seed} does not fail")
+        raise ValueError(f"seed {seed} does not fail, so there is no failure to minimize")
     runs = 1
     pieces = 2
     while faults and runs < limit:

@@ -250,7 +250,9 @@ class _ThinClient:
             if int(error.metadata["log_start_offset"]) > offset:
                 self._oracle.out_of_range(partition, offset, error)
                 return
-            raise AssertionError(f"{partition}: cannot read offset {offset} of {end} acknowledged: {error}") from error
+            raise AssertionError(
+                f"{partition}: cannot read offset {offset}, although records below {end} were acknowledged: {error}"
+            ) from error
         bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
         self._oracle.bounds(since, partition.topic, [bounds], least)
         for stored in answer.batches:

@@ -61,7 +61,7 @@ class Application:
         if self._plan.setup is not None:
             status, output = await self._run_once("setup", self._plan.setup)
             if status:
-                raise ApplicationError(f"setup exited with status {status}: {' | '.join(output)}")
+                raise ApplicationError(f"the application's setup exited with status {status}: {' | '.join(output)}")
         for plan in self._plan.processes:
             for process in self.instances[plan.name]:
                 process.start()
@@ -73,7 +73,10 @@ class Application:
                 if process.has_crashed:
                     raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
             if asyncio.get_running_loop().time() > deadline:
-                raise ApplicationError(f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s")
+                raise ApplicationError(
+                    f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s; "
+                    "check that the application consumes them, or raise its 'timeout'"
+                )
             await asyncio.sleep(POLL_S / 5)
 
     async def finish(self) -> None:

@@ -197,7 +197,7 @@ class Commit(Invariant):
         lacking = [self._lacking(sight, membership) for _, membership in known[max(in_force, 0) :]]
         if all(lacking):
             raise Violated(
-                f"{self.name}: group {sight.group_id}: {sight.group.me} commits {sight.commit}, {lacking[0]}"
+                f"{self.name}: Raft group {sight.group_id}: {sight.group.me} commits index {sight.commit}, {lacking[0]}"
             )
 
     def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:

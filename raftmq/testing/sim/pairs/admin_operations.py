@@ -76,7 +76,9 @@ class Operator:
             for pair in rejections(feature, context.features):
                 names = list(pair[0].topic_settings)
                 if not any(name in error.message for name in names):
-                    raise AssertionError(f"the error names none of {names}: {error}") from error
+                    raise AssertionError(
+                        f"the rejection names none of the conflicting settings {names}: {error}"
+                    ) from error
                 context.counts[pair_state(pair)] += 1
         else:
             context.features.append(feature)

@@ -171,14 +171,17 @@ class Mirroring:
         for group in self._context.queue_groups():
             for counts in (await client.queues.describe_group(COPY, group))[1]:
                 if counts.backlog:
-                    raise Violated(f"P9 mirror: queue group {group} has finished, but its copy has not: {counts}")
+                    raise Violated(f"P9 mirror: queue {group} is drained, but its copy has a backlog: {counts}")
         if CONSUMER_GROUP in self._context.features:
             original = await client.groups.committed(CONSUMER_GROUP_NAME)
             copied = await client.groups.committed(PREFIX + CONSUMER_GROUP_NAME)
             for (_, partition), committed in original.items():
                 copy = copied.get((COPY, partition))
                 if copy is None or copy.offset != committed.offset:
-                    raise Violated(f"P9 mirror: partition {partition} has {committed}, but its copy has {copy}")
+                    raise Violated(
+                        f"P9 mirror: the committed offset of partition {partition} is {committed}, "
+                        f"but that of its copy is {copy}"
+                    )
 
     async def _drain_late_group(self, client: Client) -> None:
         """Let a new work queue consume the mirrored topic from its start, across all gaps in its offsets."""
@@ -199,13 +202,13 @@ class Mirroring:
         committed = {_place(record): _content(record) for record in original.visible}
         copied = {_place(record): _content(record) for record in copy.records}
         if wrong := [place for place, content in copied.items() if committed.get(place) != content]:
-            raise Violated(f"P9 mirror: the copy has {wrong[0]}, which the source does not")
+            raise Violated(f"P9 mirror: the copy has the record {wrong[0]}, which the source does not")
         if missing := [place for place in self._source.records if place not in copied]:
-            raise Violated(f"P9 mirror: the copy lacks {missing[0]}")
+            raise Violated(f"P9 mirror: the copy lacks the source's record {missing[0]}")
         if copy.ends != original.ends:
-            raise Violated(f"P9 mirror: the source ends at {original.ends}, but the copy at {copy.ends}")
+            raise Violated(f"P9 mirror: the source's end offsets are {original.ends}, but the copy's are {copy.ends}")
         if unknown := [place for place in self._delivered if place not in copied]:
-            raise Violated(f"P9 mirror: a queue group of the copy delivered {unknown[0]}, which is not in its log")
+            raise Violated(f"P9 mirror: a queue on the copy delivered {unknown[0]}, which is not in its log")
         self._context.counts["records mirrored"] += len(copied)
         self._context.counts["gaps mirrored"] += sum(copy.ends) - len(copied)
 
@@ -217,7 +220,7 @@ class Mirroring:
             partition, offset, _ = place = _place(record)
             is_obsolete = record.value is None or newest[partition, record.key] != record
             if not (place in found or offset < read.starts[partition] or (self._context.compacts and is_obsolete)):
-                raise Violated(f"P9 mirror: a consumer of the copy misses {place}")
+                raise Violated(f"P9 mirror: a consumer of the copy did not receive the record {place}")
 
 
 def _place(record: Stored) -> Place:

@@ -265,7 +265,7 @@ class PairRun:
                 )
                 if overlaps:
                     return  # a backup leaves out a topic that is deleted or created while it runs
-                raise Violated("P1 writes: the topic is missing")
+                raise Violated("P1 writes: the topic is missing from the restored backup")
             run._start_clients()
             *_, live = run._drain_and_check(original)
             context.counts["records restored"] += sum(

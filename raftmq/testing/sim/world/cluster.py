@@ -254,7 +254,9 @@ class SimCluster:
     def check_loop(self, process: Process) -> None:
         """Raise Failure if a callback of the process has raised an exception, which is always a bug."""
         if process.loop.failures:
-            raise Failure(f"{process.name} raised") from process.loop.failures[0]
+            raise Failure(
+                f"a callback in the simulated process {process.name} raised an exception"
+            ) from process.loop.failures[0]
 
     def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
         """Add an arriving peer message to the event trace and return it, serialized and parsed again if the scenario
