@@ -274,7 +274,8 @@ Fault = Step | WorkerFault | Life | NetworkConditions
 
 
 def faults_of(plan: Plan) -> list[Fault]:
-    """Return everything in `plan` that can be removed to minimize a failure: faults, members and network errors."""
+    """Return everything in `plan` that can be removed to minimize a failure: faults, consumer group members and network
+    errors."""
     lives = () if plan.group is None else plan.group.lives
     return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
 
@@ -291,7 +292,7 @@ def shrink(
     faults = faults_of(plan)
     result = run_plan(plan)
     if result.passed:
-        raise ValueError(f"seed {seed} does not fail")
+        raise ValueError(f"seed {seed} does not fail, so there is no failure to minimize")
     runs = 1
     pieces = 2
     while faults and runs < limit:

@@ -1,4 +1,4 @@
-"""Clients that use raw stubs to call random nodes, and retry only requests that have a message id.
+"""Clients that use raw gRPC stubs to call random nodes, and retry only requests that have a message id.
 
 They reach nodes that the real client avoids: lagging replicas, and leaders that do not know that they were deposed.
 Other clients in this module publish to an exchange while its bindings change.
@@ -24,7 +24,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 @frozen
 class StubClientPlan:
-    """The behaviour of one stub client. Times are in milliseconds."""
+    """The behaviour of one client that calls gRPC stubs directly. Times are in milliseconds."""
 
     topic: str
     partitions: int
@@ -250,7 +250,9 @@ class _ThinClient:
             if int(error.metadata["log_start_offset"]) > offset:
                 self._oracle.out_of_range(partition, offset, error)
                 return
-            raise AssertionError(f"{partition}: cannot read offset {offset} of {end} acknowledged: {error}") from error
+            raise AssertionError(
+                f"{partition}: cannot read offset {offset}, although records below {end} were acknowledged: {error}"
+            ) from error
         bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
         self._oracle.bounds(since, partition.topic, [bounds], least)
         for stored in answer.batches:

@@ -1,4 +1,4 @@
-"""Takes an application through a run: setup, start, draining, and its own check."""
+"""Runs a user's application in a chaos experiment: sets it up, starts it, drains its backlog and runs its check."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ class Application:
         """The instances of each command, by its name."""
 
     async def start(self) -> None:
-        """Run the setup, start the processes, and wait until every queue and group shows progress.
+        """Run the setup, start the processes, and wait until every queue and consumer group shows progress.
 
         Raises ApplicationError if one of these steps fails, and OSError if a command cannot be run.
         """
         if self._plan.setup is not None:
             status, output = await self._run_once("setup", self._plan.setup)
             if status:
-                raise ApplicationError(f"setup exited with status {status}: {' | '.join(output)}")
+                raise ApplicationError(f"the application's setup exited with status {status}: {' | '.join(output)}")
         for plan in self._plan.processes:
             for process in self.instances[plan.name]:
                 process.start()
@@ -73,7 +73,10 @@ class Application:
                 if process.has_crashed:
                     raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
             if asyncio.get_running_loop().time() > deadline:
-                raise ApplicationError(f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s")
+                raise ApplicationError(
+                    f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s; "
+                    "check that the application consumes them, or raise its 'timeout'"
+                )
             await asyncio.sleep(POLL_S / 5)
 
     async def finish(self) -> None:

@@ -16,7 +16,7 @@ from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 
 class ElectionSafety(Invariant):
-    """R1: at most one replica leads a group in a term (Raft, section 5.2: Election Safety). No exception."""
+    """R1: at most one replica leads a Raft group in a term (Raft, section 5.2: Election Safety). No exception."""
 
     name = "R1 election safety"
 
@@ -154,7 +154,7 @@ class StateMachineSafety(Invariant):
 
 
 def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
-    """Return whether this row of a partition's stored state may legitimately differ between replicas.
+    """Return whether this key-value pair of a partition's persisted state may legitimately differ between replicas.
 
     That is the case for an aborted transaction, which others may already have compacted away (see
     ``PartitionMachine.log_begins``).
@@ -197,7 +197,7 @@ class Commit(Invariant):
         lacking = [self._lacking(sight, membership) for _, membership in known[max(in_force, 0) :]]
         if all(lacking):
             raise Violated(
-                f"{self.name}: group {sight.group_id}: {sight.group.me} commits {sight.commit}, {lacking[0]}"
+                f"{self.name}: Raft group {sight.group_id}: {sight.group.me} commits index {sight.commit}, {lacking[0]}"
             )
 
     def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
