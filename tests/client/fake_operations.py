@@ -134,7 +134,7 @@ class FakeClusterService(FakeService, cluster_pb2_grpc.ClusterServicer):
     def _find(self, operation_id: int) -> cluster_pb2.Operation:
         known = self._cluster.operations
         if not 0 < operation_id <= len(known):
-            raise UnknownOperation(f"there is no operation {operation_id}", field="operation_id")
+            raise UnknownOperation(f"there is no cluster operation {operation_id}", field="operation_id")
         return known[operation_id - 1]
 
     @served

@@ -1,4 +1,4 @@
-"""Encodes the state of consumer groups as key-value pairs for the RocksDB store.
+"""Encodes the state of consumer groups as key-value pairs (rows) for the RocksDB store.
 
 There is one row for each consumer group, one for each committed offset, and one for each producer whose transactions
 commit offsets in a group.

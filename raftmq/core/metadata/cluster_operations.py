@@ -607,7 +607,7 @@ def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[Replica
 
 def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
     """Return the event that reassigns a partition after disk loss. The surviving replicas (`left`) stay, and each lost
-    one is replaced by a placeholder in the replica list.
+    one is replaced by a placeholder without a disk.
 
     This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
     not.

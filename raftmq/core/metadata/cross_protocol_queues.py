@@ -107,7 +107,9 @@ def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> lis
 
 
 def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
-    """Return the work queues (queue groups) whose backlog limits must be checked before a publish is accepted."""
+    """Return the work queues (queue groups) whose backlog limits must be checked before a publish is accepted.
+    ``apply_shared_limits`` adjusts the result for each partition.
+    """
     limited = [group for group in groups if group.settings.depth.holds_back]
     if any(group.name in PROTOCOL_GROUPS for group in limited):
         limited += [group for group in groups if group.name in PROTOCOL_GROUPS and group not in limited]

@@ -1,5 +1,5 @@
-"""Encodes the metadata image as key-value pairs on disk, and decodes it again. Together the pairs are the snapshot of
-the metadata log.
+"""Encodes the metadata image as key-value pairs (rows) on disk, and decodes it again. Together the pairs are the
+snapshot of the metadata log.
 
 Each record of the image has its own row, so the cost of storing a change does not depend on the size of the image. A
 key starts with one byte for its `Table`. Numbers in keys have 8 bytes and are big-endian, so that rows sort in the

@@ -99,7 +99,7 @@ class NamedBatch:
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
     def encode(self) -> bytes:
-        """Serialise the batch as a MessageIdRow, whose key is `number`."""
+        """Serialise this deduplication entry as the protobuf message ``MessageIdRow``. Its storage key is `number`."""
         return storage_pb2.MessageIdRow(
             message_id=self.message_id,
             count=self.count,
@@ -118,8 +118,7 @@ class NamedBatch:
 
 
 def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
-    """Serialise this deduplication entry for storage as the protobuf message ``MessageIdRow``. Its storage key is
-    `number`.
+    """Return the earlier batch `known` after verifying that `batch`, which reuses its message id, is a retry of it.
 
     Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
     """

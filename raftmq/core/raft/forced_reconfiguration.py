@@ -69,7 +69,7 @@ class ForcedReconfiguration:
 
     def stand_back(self, term: Term, now: Tick) -> None:
         """Prepare for a forced recovery from quorum loss (step 1). The replica enters `term` as a follower that is
-        marked as possibly missing entries, so it does not vote.
+        marked as possibly missing entries (`suspect`), so it does not vote.
 
         Raises MembershipRefused if this replica's term is already `term` or higher.
         """

@@ -117,8 +117,8 @@ class StateMachine:
         return self.log_start_offset
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        """Restore the state from its persisted key-value pairs, as of their applied index. If there are none, the log
-        is empty.
+        """Restore the state from its persisted key-value pairs, as of their applied index. Without any, the state is
+        that of an empty log.
 
         Raises CorruptState if no state machine could have written them.
         """

@@ -74,7 +74,9 @@ class Finish:
 
 @frozen
 class Forget:
-    """Expires a transactional id, unless it has an unfinished transaction or was used after the time `unused_since`."""
+    """Expires a transactional id, unless it has an unfinished transaction or was used after `unused_since`, which is a
+    time on the log's monotonic clock.
+    """
 
     unused_since: int
 

@@ -144,8 +144,8 @@ def restraints(
 
 
 def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
-    """Return one throttle report for each topic, consumer group and work queue whose backlog limit has recently caused
-    records to be delayed, rejected or dropped.
+    """Return one throttle report for each topic and each of its lagging consumer groups or work queues, where a backlog
+    limit has recently caused records to be delayed, rejected or dropped.
     """
     found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):

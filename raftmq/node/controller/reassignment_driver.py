@@ -1,5 +1,5 @@
 """Runs cluster operations, such as adding or draining a node, on the controller leader by moving replicas step by step.
-Their state is in ``metadata.cluster_operations``.
+The decisions are made in ``metadata.cluster_operations``.
 
     learner added ──> caught up ──> joint consensus ──> new configuration alone ──> done
 

@@ -76,8 +76,8 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 
 class Coordinator:
-    """Coordinates the consumer groups that are stored in the internal topic's partitions that this node leads. Each
-    node has one instance.
+    """Coordinates the consumer groups in those partitions of the internal groups topic that this node leads. Each node
+    has one instance.
 
     `image` returns this node's metadata, and `is_current` whether that is up to date. `offsets_retention_ms` is how
     long an empty group is kept; 0 means forever.

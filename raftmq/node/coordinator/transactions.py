@@ -63,8 +63,8 @@ class _EndNotification:
 
 
 class TransactionCoordinator:
-    """Coordinates the transactional ids that are stored in the internal topic's partitions that this node leads. Each
-    node has one instance.
+    """Coordinates the transactional ids in those partitions of the internal transactions topic that this node leads.
+    Each node has one instance.
 
     Every call may raise NotLeader or NoLeader, and DeadlineExceeded or LeadershipLost with an unknown outcome.
     """

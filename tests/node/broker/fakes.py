@@ -460,7 +460,7 @@ class FakeOperations:
     def get(self, operation: int) -> OperationRecord:
         found = self._cluster.image.operations.get(operation)
         if found is None:
-            raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+            raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
         return found
 
     def waits(self, operation: OperationRecord) -> str:

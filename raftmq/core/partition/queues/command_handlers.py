@@ -485,7 +485,7 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
 
 def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
     """Return whether a bulk removal for this `cause` (expiry, overflow or purge) is limited to the records that the
-    queue group has already read from the log. Otherwise it also discards the unread offsets after them.
+    queue group has already read from the log. Otherwise it may also skip offsets that the group has not read yet.
 
     An unseen offset cannot be parked, because it may hold no message, and it cannot expire, because it may be
     scheduled.

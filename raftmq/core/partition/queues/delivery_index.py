@@ -219,9 +219,7 @@ class Dispatch:
 
     @property
     def has_lanes(self) -> bool:
-        """Whether the ready records have an index by priority or by fair-queuing lane (tenant), in addition to the
-        plain set ``ready``.
-        """
+        """Whether some ready records may be indexed by priority or by fair-queuing lane, and not only in ``ready``."""
         return bool(self._lanes)
 
     def add(self, offset: int, priority: int, lane: int) -> None:

@@ -309,8 +309,8 @@ class QueueGroup:
         return count
 
     def grantable_from(self, log_tick: int) -> int | None:
-        """Return the earliest time, from the time `log_tick` on, at which the delivery rate limit and the circuit
-        breaker allow a ready record to be leased.
+        """Return the earliest time from `log_tick` on, on the log's monotonic clock, at which the delivery rate limit
+        and the circuit breaker allow a record that is ready now to be leased.
 
         Returns None if waiting alone is not enough.
         """

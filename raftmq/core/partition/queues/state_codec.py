@@ -1,4 +1,4 @@
-"""Encodes the state of queue groups as key-value pairs in RocksDB's ``state`` column family, and restores it from them.
+"""Encodes the state of queue groups as key-value pairs (rows) in RocksDB's ``state`` column family, and restores it.
 
 Every key begins with the group's number. A row depends only on the group's state, not on when the rows were taken, so a
 replica's stored rows can be compared with the result of a replay.

@@ -148,8 +148,8 @@ class Queues:
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
-        """Check that acknowledgements and rejections refer to leases that are still valid at `log_tick`, the time of
-        the next log entry. Return the reason if one is invalid, or "" if all are valid.
+        """Check that acknowledgements and rejections refer to records that are still in flight under their leases at
+        `log_tick`, the time of the next log entry. Return the reason if one is invalid, or "" if all are valid.
         """
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:

@@ -52,9 +52,7 @@ class GrpcActivity(ClientActivity):
 
 
 class ConnectionTable:
-    """Iterates over the activity of all connections: those of gRPC, and those in the registries of the other protocols'
-    listeners.
-    """
+    """Iterates over the activity of all connections: those of gRPC, and those that other listeners register."""
 
     def __init__(self) -> None:
         self._registries: list[Iterable[ClientConnection]] = []

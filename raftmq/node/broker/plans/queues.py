@@ -287,7 +287,7 @@ async def _counted(
             f"partitions {numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
         )
     if not counted.chosen:
-        looping = f": {are(counted.looping, 'dead letter')} at the limit redrives_max" * (counted.looping > 0)
+        looping = f": {are(counted.looping, 'dead letter')} at the queue's redrives_max" * (counted.looping > 0)
         raise PreconditionFailed(f"no dead letter matches{looping}", field="filter")
     if not planning.may(rpc_methods.COUNT_DEAD_LETTERS, request):
         del counted.causes[:]  # errors may quote records

@@ -77,7 +77,7 @@ class DeadLetter:
     parked_ms: int = 0
     """When it was dead-lettered, in milliseconds since the Unix epoch."""
     parked_tick: int = 0
-    """When it was dead-lettered, on the partition's replicated clock (log time)."""
+    """When it was dead-lettered, on the monotonic clock of the partition's log."""
     append_time_ms: int = 0
     """When the original record was appended, in milliseconds since the Unix epoch."""
 
