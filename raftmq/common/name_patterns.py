@@ -94,7 +94,7 @@ class TopicPattern:
 
     def _take(self) -> str:
         if self._at >= len(self._text):
-            raise ValueError("the pattern ends unexpectedly: check for an unclosed bracket or a trailing backslash")
+            raise ValueError("the pattern ends unexpectedly: check for a missing ')' or ']', or a trailing backslash")
         self._at += 1
         return self._text[self._at - 1]
 

@@ -538,9 +538,7 @@ def _fail_stop(error: BaseException, sink: LogSink) -> None:
 
 
 def _after(failure: BaseException) -> int:
-    """Return the exit status for a storage failure: one for temporary resource exhaustion, and another for everything
-    else.
-    """
+    """Return the exit status for a failure, which distinguishes a temporary resource shortage from any other cause."""
     return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
 
 

@@ -230,8 +230,8 @@ class Queues:
         return queue
 
     async def claim(self, queue: MemoryQueue) -> bool:
-        """Reserve the name of a new transient queue across the cluster. If the name is taken, remove the queue and
-        return False.
+        """Reserve the name of a new transient queue across the cluster. If the name is taken or the queue was deleted
+        meanwhile, remove the queue and return False.
         """
         try:
             if not (queue.declared.exclusive and is_generated(queue.key)):

@@ -77,8 +77,8 @@ class Appends:
         asyncio.get_running_loop().call_soon(self._begin, key, session)
 
     def _max_bytes(self, name: str) -> int:
-        """Return the maximum bytes of Produce requests to merge for a topic, or 0 (no merging) if the topic's backlog
-        limits could reject a batch.
+        """Return the maximum bytes of Produce requests to merge for a topic, or 0 (no merging) if a backlog limit of
+        the topic or of one of its work queues could reject a batch.
         """
         try:
             topic = self._view.topic(name)

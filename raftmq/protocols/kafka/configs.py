@@ -77,7 +77,7 @@ class ConfigHandlers:
         if resource.resource_name not in ("", self._configs["node.id"]):
             raise InvalidArgument(
                 f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}: "
-                "send it to the broker whose configs it describes"
+                "send it to the broker whose configs it asks for"
             )
         host, port = self._address_of(self._node) or ("", 0)
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}

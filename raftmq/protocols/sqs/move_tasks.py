@@ -228,7 +228,7 @@ class Mover:
         )
 
     async def _carry_out(self, name: str, task: str) -> None:
-        """Run a message move task until it ends, or until this node is no longer the source queue's leader."""
+        """Run a message move task until it ends, or until this node no longer leads the source's first partition."""
         run = _Run(self._context)
         try:
             while (found := self._due(name)) is not None and found[1].id == task:

@@ -238,7 +238,7 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
 
 def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
     """Return the record headers that hold SQS system attributes. Those that only the broker may write are omitted
-    unless the record has a valid signature of the broker.
+    unless the record has a valid broker signature.
     """
     found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
     if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):

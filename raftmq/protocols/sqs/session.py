@@ -108,7 +108,7 @@ class Session(ClientContext):
     async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
         """Update the queue's stored SQS attributes, tags or move tasks by applying the function `change`.
 
-        After a concurrent update it is applied again to the new label, so no update is lost. If a response was lost, it
+        After a concurrent update it is applied again to the new state, so no update is lost. If a response was lost, it
         may be applied to its own result. This can raise SqsError or RaftmqError.
         """
         while (label := change(queue.label)) != queue.label:

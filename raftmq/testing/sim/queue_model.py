@@ -1,7 +1,7 @@
 """Replays a partition's log to find which messages its work queues delivered, finished and dead-lettered.
 
 The committed entries are applied again from the first one, and the responses that workers received must agree with the
-result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a dead
+result. The replay also shows what no worker knows: where in the sequence of leases a queue was reset, and when a dead
 letter was redriven. Both start a new *life* of a message, in which it may be delivered again although it was completed.
 The history is split at these points, so that the properties, which do not model operators, check each life separately.
 """
@@ -99,7 +99,7 @@ class Life(NamedTuple):
     """Identifies one delivery cycle of a message. Resetting the queue's offset or redriving the message starts a new
     cycle, in which the message can be completed once more.
 
-    ``era`` is the number of resets of its group, and ``drives`` the number of redrives of the message since the last
+    ``era`` is the number of resets of its queue, and ``drives`` the number of redrives of the message since the last
     one.
     """
 
@@ -226,7 +226,7 @@ class QueueLog:
     """
 
     def due_ms(self, offset: int, delay_ms: int) -> int:
-        """Return the wall time at which a record is due in a queue with this delivery delay, or 0 if it has none."""
+        """Return the wall time at which a record is due in a queue with this delay, or 0 if it is not delayed."""
         return self.scheduled.get(offset) or (delay_ms and self.appended[offset] + delay_ms)
 
 

@@ -1,6 +1,6 @@
 """The queue workload: random settings for work queues (queue groups), and their simulated workers and operators.
 
-A worker uses the real client. It acknowledges most messages, and retries, releases, dead-letters, extends, answers
+A worker uses the real client. It acknowledges most messages, and retries, releases, dead-letters, extends, settles
 twice, holds too long or forgets the others. Every delivery and settlement is recorded with the types of
 ``testing.history.history``, so that the same checks apply to simulated and real histories. ``queue_workers`` starts the
 workers and injects their faults.
@@ -550,7 +550,7 @@ class WorkerFault:
 
 
 def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) -> list[WorkerFault]:
-    """Schedule up to four worker faults per queue in the first `safety` microseconds. Each lasts about one lease."""
+    """Generate up to four worker faults per queue in the first `safety` microseconds. Each lasts about one lease."""
     worker_faults: list[WorkerFault] = []
     for queue in queues:
         for _ in range(rng.randint(0, 4)):

@@ -158,8 +158,7 @@ def queue_attempts(history: History) -> Findings:
     """Q4. A message's attempt number grows with every delivery, and its failure count is the number of its accepted
     retries and expired leases.
 
-    The queue dead-letters the message exactly when its failures reach the limit or a worker asks for
-    that.
+    The queue dead-letters the message exactly when its failures reach the limit or a worker asks for that.
     """
     found = Findings()
     for queue in history.queues.values():

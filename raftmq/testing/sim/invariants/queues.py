@@ -81,12 +81,12 @@ class NoRedelivery(Invariant):
 class NoVanish(Invariant):
     """Q3: no message is lost.
 
-    In the end, every record from the group's start on was acknowledged by a worker, had an acknowledgement with an
+    In the end, every record from the queue's start on was acknowledged by a worker, had an acknowledgement with an
     unknown outcome, or is still in the queue as a dead letter.
 
-    Exceptions: the group drops messages that expire, fail too often or exceed its limit; the message was purged, or
+    Exceptions: the queue drops messages that expire, fail too often or exceed its limit; the message was purged, or
     cancelled before it was due; a transaction acknowledged it; it was moved to the dead-letter topic; it is not due
-    yet; the retention of the topic or of another group removed it first, unless it was scheduled. A redriven message is
+    yet; the retention of the topic or of another queue removed it first, unless it was scheduled. A redriven message is
     always available again.
     """
 
@@ -140,7 +140,7 @@ class Attempts(Invariant):
     The attempt number is the number of times that the message was leased, less those in which it was released before
     the application saw it. Failures are accepted retries and expired leases. The queue dead-letters a message when its
     failures reach the limit or a worker asks for that, and earlier only because of a limit on age, backlog or
-    deliveries (see ``Limits``). Exceptions: some groups drop such messages, and some do not count an expired lease as a
+    deliveries (see ``Limits``). Exceptions: some queues drop such messages, and some do not count an expired lease as a
     failure.
     """
 
@@ -237,7 +237,7 @@ class KeyOrder(Invariant):
     only when it is finished with the previous one (see ``queue_key_order``).
 
     In the log, no message is acknowledged while an earlier one with its key still awaits delivery. Exceptions: the
-    group is reset, or a message is redriven.
+    queue is reset, or a message is redriven.
     """
 
     name = "Q7 key order"

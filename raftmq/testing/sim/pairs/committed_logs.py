@@ -42,7 +42,7 @@ class TopicLogs:
     ends: list[int] = field(default_factory=list)
     """The next offset of each partition."""
     trimmed_ms: list[int] = field(default_factory=list)
-    """When retention last deleted records from each partition, by its log's clock; 0 if it never was."""
+    """When retention last deleted records from each partition, by its log's clock; 0 if it never did."""
     partition_bytes: list[int] = field(default_factory=list)
     compactions: int = 0
     moves: int = 0

@@ -82,7 +82,7 @@ class Checks:
         self._timing()
 
     def _writes(self) -> None:
-        """P1: An acknowledged record is stored once, unchanged, at the acknowledged offset. A rejected one is not.
+        """P1: An acknowledged record is stored once, unchanged, at its reported offset. A rejected one is not stored.
 
         A record may have gone with a deleted topic, unless it was sent after the new topic had been created.
         """
@@ -152,8 +152,8 @@ class Checks:
             _require(value in allowed, "P4 table", f"a table has {value!r} for {key!r}, whose newest is {newest}")
 
     def _deliveries(self) -> None:
-        """P5: A queue or consumer group receives only committed records, and never one that it had acknowledged or
-        committed before it sent the fetch request."""
+        """P5: A queue or consumer group never receives a record of an open or aborted transaction, a record that is not
+        in the log, or one that it had acknowledged or committed before it sent the fetch request."""
         name = "P5 deliveries"
         completed: dict[tuple[str, Message], int] = {}
         for completion in self._journal.completions:

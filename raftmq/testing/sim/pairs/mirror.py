@@ -146,7 +146,10 @@ class Mirroring:
         await until_done(delete)
 
     async def promote(self, task: Task) -> None:
-        """Fail over to the mirrored copy once it has caught up, while the mirror is still running, and use the copy."""
+        """Fail over to the mirrored copy once it has caught up, while the mirror is still running, and use the copy.
+
+        The source topic must already be drained.
+        """
         client, destination = task.client, Destination(task.client)
 
         async def is_complete() -> bool:

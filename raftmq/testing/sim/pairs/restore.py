@@ -20,7 +20,8 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int) -> SimCl
     """Return a cluster of `nodes` whose disks hold the backup in `directory`. It is not started yet.
 
     It has no faults. Its clocks continue from those of `original`, and its histories from the entries that the original
-    had deleted. The invariants on replicas are switched off, because they expect to see a log from its start.
+    had deleted from the start of its logs. The invariants on replicas are switched off, because they expect to see a
+    log from its start.
     """
     old = original.plan
     plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)
