@@ -92,8 +92,8 @@ class TopicSettings(_WithDepth):
 
     min_in_sync_replicas: int = setting(
         0, COUNT, zero_is_default=True,
-        help="Minimum number of in-sync replicas for a write, from a majority to all. 0 uses the cluster's default, "
-        "or a majority if the topic sets its own replication factor.",
+        help="Minimum number of in-sync replicas for a write. It must be at least a majority of the replicas. 0 uses "
+        "the cluster's default, or a majority if the topic sets its own replication factor.",
     )  # fmt: skip
     max_batch_bytes: int = setting(
         0, BYTES, low=_BATCH_BYTES_MIN, high=_BATCH_BYTES_MAX, zero_is_default=True,
@@ -115,15 +115,17 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     max_depth_records: int = setting(
         0, COUNT, since=2, api="depth.max_records", log="depth.max_records",
-        help="Maximum backlog of the slowest group in each partition, in records. 0 means no limit.",
+        help="Maximum backlog of the slowest consumer group or queue in each partition, in records. 0 means no limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
         0, BYTES, since=2, api="depth.max_bytes", log="depth.max_bytes",
-        help="Maximum backlog of the slowest group in each partition, in compressed bytes. 0 means no limit.",
+        help="Maximum backlog of the slowest consumer group or queue in each partition, in compressed bytes. 0 means "
+        "no limit.",
     )  # fmt: skip
     max_depth_age_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=2, api="depth.max_age", log="depth.max_age_ms",
-        help="Maximum age of the oldest record in the slowest group's backlog. 0 means no limit.",
+        help="Maximum age of the oldest record in the backlog of the slowest consumer group or queue. 0 means no "
+        "limit.",
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
         "reject", CHOICE, choices=_OVERFLOWS, since=2, api="depth.overflow", log="depth.overflow",
@@ -132,7 +134,7 @@ class TopicSettings(_WithDepth):
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=2, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
-        help="With `overflow=sample`, one in this many batches is accepted.",
+        help="With `overflow=sample`, only one in this many batches is accepted while a backlog limit is reached.",
     )  # fmt: skip
     kafka_settings: str = setting(
         "", TEXT, high=4_096, since=9,
@@ -145,8 +147,8 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     delete_retention_ms: int = setting(
         86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: the minimum time that a tombstone stays readable. A topic that has been given more "
-        "partitions keeps its tombstones.",
+        help="With `compact`: the minimum time that a tombstone stays readable. Tombstones are never removed from a "
+        "topic whose partition count has been increased.",
     )  # fmt: skip
     min_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,
@@ -192,21 +194,22 @@ class QueueSettings(_WithDepth):
 
     start: Literal["earliest", "latest"] = setting(
         "earliest", CHOICE, choices=("earliest", "latest"), since=2,
-        help="Where a new group starts reading. With `latest`, it gets the records that arrive after the partition "
-        "leaders have learned of the group, which takes about a second.",
+        help="Where a new queue group starts reading. With `latest`, it gets the records that arrive after the "
+        "partition leaders have learned of the group, which takes about a second.",
     )  # fmt: skip
     ordered_by_key: bool = setting(
         False, BOOL, choices=("none", "key"), since=2, alterable=False, api="ordering", log="ordering",
-        help="Deliver a message only when all earlier messages with its key are acknowledged or parked. Cannot be "
-        "altered.",
+        help="Deliver a message only when all earlier messages with its key are acknowledged or dead-lettered. Cannot "
+        "be altered.",
     )  # fmt: skip
     lease_ms: int = setting(
         30_000, MILLISECONDS, low=LEASE_MS_MIN, high=LEASE_MS_MAX, since=2,
-        help="How long a worker holds a message before it is redelivered, unless the worker extends the lease.",
+        help="The visibility timeout: how long a consumer has to acknowledge a message before it is redelivered, "
+        "unless it extends the lease.",
     )  # fmt: skip
     attempts_max: int = setting(
         5, COUNT, high=10_000, since=2,
-        help="Number of failed attempts after which a message is parked or dropped. 0 means no limit.",
+        help="Number of failed attempts after which a message is dead-lettered or dropped. 0 means no limit.",
     )  # fmt: skip
     backoff_first_ms: int = setting(
         1_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.first",
@@ -234,8 +237,8 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     fair_by: str = setting(
         "", TEXT, since=2, alterable=False,
-        help="Share deliveries evenly among the values of `key` or of `header:NAME`, such as tenants. Cannot be "
-        "altered.",
+        help="Enables fair queuing: deliveries are shared evenly among the distinct message keys (`key`) or values of "
+        "a header (`header:NAME`), such as tenant ids. Cannot be altered.",
     )  # fmt: skip
     retention: Literal["log", "delete_on_ack", "all_groups"] = setting(
         "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"), since=2,
@@ -249,14 +252,15 @@ class QueueSettings(_WithDepth):
     breaker_failures: int = setting(
         0, COUNT, high=_KEYS_MAX, since=2,
         help="Number of consecutive failures that open a partition's circuit breaker. It pauses, then delivers one "
-        "message at a time until one is acknowledged. Parking is not a failure. 0 disables the breaker.",
+        "message at a time until one is acknowledged. Explicitly dead-lettering a message is not a failure. 0 "
+        "disables the breaker.",
     )  # fmt: skip
     breaker_pause_ms: int = setting(
         30_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2,
         help="How long an open circuit breaker pauses deliveries.",
     )  # fmt: skip
     paused: bool = setting(
-        False, BOOL, since=2, help="Stop all deliveries. Python workers wait until the group is resumed."
+        False, BOOL, since=2, help="Stop all deliveries. Python consumers wait until the queue group is resumed."
     )
     expiry_is_failure: bool = setting(
         True, BOOL, since=2, api="expiry_is_no_failure", negated=True,
@@ -267,17 +271,18 @@ class QueueSettings(_WithDepth):
     )
     dead_letter_topic: str = setting(
         "", TEXT, since=2,
-        help="The topic to which parked messages are copied. A copy that would be too large gets fewer dead-letter "
+        help="The topic to which dead letters are copied. A copy that would be too large gets fewer dead-letter "
         "headers.",
     )  # fmt: skip
     dead_letter_remove: bool = setting(
         False, BOOL, since=2,
-        help="Remove parked messages from this group once they have been copied, including those parked earlier.",
+        help="Remove dead letters, including earlier ones, from this queue group once they have been copied to the "
+        "dead-letter destination.",
     )  # fmt: skip
     max_depth_records: int = setting(
         0, COUNT, since=5, api="depth.max_records", log="depth.max_records",
-        help="Maximum backlog in each partition, in messages. Delayed and parked messages do not count. 0 means no "
-        "limit.",
+        help="Maximum backlog in each partition, in messages. Delayed messages and dead letters do not count. 0 means "
+        "no limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
         0, BYTES, since=5, api="depth.max_bytes", log="depth.max_bytes",
@@ -289,13 +294,13 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
         "reject", CHOICE, choices=_OVERFLOWS, since=5, api="depth.overflow", log="depth.overflow",
-        help="What happens when a backlog limit is reached: producers are rejected or wait, or this group's messages "
-        "are dropped.",
+        help="What happens when a backlog limit is reached: producers are rejected or wait, or this queue group's "
+        "messages are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=5, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
-        help="With `overflow=sample`, one in this many messages is kept.",
+        help="With `overflow=sample`, only one in this many messages is kept while a backlog limit is reached.",
     )  # fmt: skip
     depth_counts_leased: bool = setting(
         True, BOOL, since=11, help="Whether messages in flight count towards the backlog limits."
@@ -315,12 +320,12 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     deliveries_max: int = setting(
         0, COUNT, high=_KEYS_MAX, since=11,
-        help="Number of deliveries, whether failed or released, after which a message is parked or dropped. 0 means "
-        "no limit.",
+        help="Number of deliveries, whether failed or released, after which a message is dead-lettered or dropped. 0 "
+        "means no limit.",
     )  # fmt: skip
     dead_letter_exchange: str = setting(
         "", TEXT, high=255, since=11,
-        help="The exchange to which parked messages are published, instead of a topic. It need not exist yet.",
+        help="The exchange to which dead letters are published, instead of a topic. It need not exist yet.",
     )  # fmt: skip
     dead_letter_routing_key: str = setting(
         "", TEXT, high=255, since=11,
@@ -333,11 +338,12 @@ class QueueSettings(_WithDepth):
         "priority.",
     )  # fmt: skip
     single_active_worker: bool = setting(
-        False, BOOL, since=11, help="Deliver each partition's messages to only one worker, while the others stand by."
+        False, BOOL, since=11, help="Deliver each partition's messages to only one consumer, while the others stand by."
     )
     late_acks: bool = setting(
         False, BOOL, since=11,
-        help="Accept an acknowledgement after its lease has ended, unless another worker holds the message by then.",
+        help="Accept an acknowledgement after its lease has ended, unless another consumer has received the message "
+        "by then.",
     )  # fmt: skip
     delay_ms: int = setting(
         0,
@@ -357,7 +363,8 @@ class QueueSettings(_WithDepth):
         False,
         BOOL,
         since=13,
-        help="Whether the first unfinished message of a key is redelivered while later ones are still leased.",
+        help="Whether a key's oldest unacknowledged message can be redelivered while later messages with that key are "
+        "still in flight.",
     )
     dead_letter_on_receive: bool = setting(
         False,

@@ -66,7 +66,14 @@ PartitionsOption = Annotated[
     typer.Option("--partition", "-p", min=0, help="Limit the command to this partition. Can be repeated."),
 ]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The queue group's name.", show_default=False)]
+GroupArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="GROUP",
+        help="The name of the queue group: a work queue on the topic, whose consumers share its messages.",
+        show_default=False,
+    ),
+]
 
 
 def confirm(question: str) -> None:

@@ -21,7 +21,8 @@ SettingsArgument = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="SETTING=VALUE",
-        help="Settings to apply, such as retention=7d. The 'settings' command lists them.",
+        help="Settings to apply, such as retention=7d for a topic or lease=1m for a queue. 'raftmq topic settings' "
+        "and 'raftmq queue settings' list them.",
         show_default=False,
     ),
 ]

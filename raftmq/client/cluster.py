@@ -353,7 +353,7 @@ class Cluster(ClientPart):
                 return operation
             if loop.time() >= deadline:
                 raise DeadlineExceeded(
-                    f"operation {operation_id} is still running after the timeout: {operation.reason}",
+                    f"cluster operation {operation_id} is still running after the timeout: {operation.reason}",
                     outcome=Outcome.APPLIED,
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -454,7 +454,9 @@ class Backups(ClientPart):
                     async with asyncio.timeout(PART_TIMEOUT_S):
                         answer = await anext(answers, None)
                 except TimeoutError:
-                    raise Unavailable(f"node {node_id} has stopped sending the state of group {group_id}") from None
+                    raise Unavailable(
+                        f"node {node_id} has stopped sending the snapshot of Raft group {group_id}"
+                    ) from None
                 if answer is None:
                     return
                 yield answer.part

@@ -229,7 +229,10 @@ class GroupConsumer:
         """
         self._affinity.check()
         if self._transaction_reads is not None:
-            raise PreconditionFailed("cannot commit while an open transaction manages this consumer's offsets")
+            raise PreconditionFailed(
+                "cannot commit while an open transaction manages this consumer's offsets: they are committed with "
+                "the transaction"
+            )
         if offsets is None:
             is_late = self._hand is not None and self._hand.is_lost
             raise_first(await self._commits.commit(self._given(), metadata))
@@ -528,7 +531,9 @@ class GroupConsumer:
                 self._due.set()
                 return  # some partitions were revoked in the meantime, so check again
             if not self._membership.is_valid:
-                raise StaleMember("the group session may have expired, so other members may own the partitions now")
+                raise StaleMember(
+                    "the consumer group session may have expired, so other members may own the partitions now"
+                )
             if self._settings.commit == "none":
                 self._ends = None  # partitions that are assigned later were read by other members until then
             for key in new:

@@ -107,7 +107,9 @@ def group_consumer(
     if commit not in ("after", "before", "manual", "none"):
         raise InvalidArgument(f'commit must be "after", "before", "manual" or "none", not {commit!r}', field="commit")
     if start not in ("earliest", "latest", "error"):
-        raise InvalidArgument(f'start must be "earliest", "latest" or "error" in a group, not {start!r}', field="start")
+        raise InvalidArgument(
+            f'start must be "earliest", "latest" or "error" in a consumer group, not {start!r}', field="start"
+        )
     if options.get("assignor", "") not in _ASSIGNORS:
         raise InvalidArgument(f"assignor must be one of {sorted(_ASSIGNORS)[1:]}", field="assignor")
     session_ms, rebalance_ms = options.get("session_timeout_ms", 30_000), options.get("rebalance_timeout_ms", 60_000)

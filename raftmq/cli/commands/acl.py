@@ -44,12 +44,17 @@ class Names:
     group: Annotated[
         list[str] | None,
         typer.Option(
-            "--group", metavar="NAME", help="A consumer group or queue group name, or a prefix. Can be repeated."
+            "--group",
+            metavar="NAME",
+            help="The name of a consumer group or work queue (queue group), or a prefix such as 'billing.*'. Can be "
+            "repeated.",
         ),
     ] = None
     exchange: Annotated[
         list[str] | None,
-        typer.Option("--exchange", metavar="NAME", help="An exchange name, or a prefix. Can be repeated."),
+        typer.Option(
+            "--exchange", metavar="NAME", help="An exchange name, or a prefix such as 'events.*'. Can be repeated."
+        ),
     ] = None
 
 
@@ -62,8 +67,8 @@ class Resources(Names):
         typer.Option(
             "--binding",
             metavar="NAME",
-            help="A queue or exchange name, or a prefix, for rules about bindings. Read allows binding from it, and "
-            "write allows binding to it. Can be repeated.",
+            help="A queue or exchange name, or a prefix, whose bindings the ACL controls. 'read' allows using it as "
+            "the source of a binding, and 'write' as the destination. Can be repeated.",
         ),
     ] = None
     cluster: Annotated[

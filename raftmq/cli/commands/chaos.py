@@ -56,7 +56,10 @@ Exit codes:
 _EXIT = {level: ChaosExit[level.name] for level in Level}
 
 JunitOption = Annotated[
-    Path | None, typer.Option("--junit", metavar="FILE", help="Also write the verdict to this file as JUnit XML.")
+    Path | None,
+    typer.Option(
+        "--junit", metavar="FILE", help="Also write the experiment's pass or fail result to this file as JUnit XML."
+    ),
 ]
 
 app = typer.Typer(
@@ -77,7 +80,11 @@ def _usage_errors() -> Iterator[None]:
 @edge()
 def new_experiment(
     name: Annotated[
-        str, typer.Argument(metavar="NAME|FILE", help="The experiment's name, which creates NAME.yml, or its path.")
+        str,
+        typer.Argument(
+            metavar="NAME|FILE",
+            help="The name of the new experiment, which is written to NAME.yml, or the path of the file to write.",
+        ),
     ],
     application: Annotated[
         bool,
@@ -157,7 +164,7 @@ def run_experiment(
         ),
     ] = None,
     keep_data: Annotated[
-        bool, typer.Option("--keep-data", help="Keep the nodes' data directories even after a PASS.")
+        bool, typer.Option("--keep-data", help="Keep the nodes' data directories even if the experiment passes.")
     ] = False,
     junit_file: JunitOption = None,
     as_json: JsonOption = False,
@@ -225,7 +232,9 @@ def run_failover(
 @app.command("check", epilog=EXITS_HELP)
 @edge()
 def check_folder(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The directory of an earlier run.")],
+    folder: Annotated[
+        Path, typer.Argument(metavar="FOLDER", help="The output directory of an earlier 'raftmq chaos run'.")
+    ],
     junit_file: JunitOption = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -33,7 +33,11 @@ app.command("upgrade")(cluster_operations.upgrade)
 async def show_status(
     target: Target,
     processes: Annotated[
-        bool, typer.Option("--processes", help="Show one row for each process instead of one for each host.")
+        bool,
+        typer.Option(
+            "--processes",
+            help="Show one row per broker process instead of one per host, for hosts that run several processes.",
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -32,9 +32,18 @@ class Mode:
     """These options choose whether an operation is only validated, started, or awaited."""
 
     check: Annotated[
-        bool, typer.Option("--dry-run", help="Only check whether the operation is possible, and show what would move.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Check whether the change is possible and show which replicas would move, without changing anything.",
+        ),
     ] = False
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the operation has started.")] = False
+    no_wait: Annotated[
+        bool,
+        typer.Option(
+            "--no-wait", help="Return as soon as the change has started, and let it finish in the background."
+        ),
+    ] = False
 
 
 @client_command
@@ -45,7 +54,8 @@ async def add_node(
         str,
         typer.Option(
             metavar="HOST:PORT",
-            help="The address at which other nodes reach the new node (its peer_port). Not needed for a drained node.",
+            help="The address at which other nodes reach the new node (its peer_port). Omit it to return a drained "
+            "node to service.",
         ),
     ] = "",
     *,
@@ -164,7 +174,9 @@ async def operations(
 ) -> None:
     """List cluster operations with their progress and results, or cancel a running one."""
     if action is not None and not operation_id:
-        raise typer.BadParameter("specify the operation to cancel", param_hint="ID")
+        raise typer.BadParameter(
+            "specify the id of the operation to cancel; 'raftmq cluster operations' lists the ids", param_hint="ID"
+        )
     async with target.client() as client:
         if action is not None:
             _show(await _cancel(client, operation_id), as_json)
@@ -369,7 +381,8 @@ async def recover(
         str,
         typer.Option(
             metavar="PLAN",
-            help="Run the recovery plan with this id. Data that existed only on the lost disks is permanently lost.",
+            help="Run the recovery plan with this id, which the command prints when run without --confirm. Data that "
+            "existed only on the lost disks is permanently lost.",
         ),
     ] = "",
     as_json: JsonOption = False,

@@ -61,10 +61,10 @@ class Membership:
     commit: Annotated[
         CommitMode,
         typer.Option(
-            help="When a group member commits offsets. after: once records are printed (at least once; a crash may "
-            "repeat some). before: before they are printed (at most once; a crash may lose some). manual: the "
-            "command prints its final offsets for 'raftmq group commit', and uncommitted records are delivered "
-            "again. none: never, so every run starts at --from."
+            help="When to commit offsets with --group. after: once records are printed (at least once; a crash may "
+            "repeat some). before: before they are printed (at most once; a crash may lose some). manual: the command "
+            "prints its final offsets for 'raftmq group commit', and uncommitted records are delivered again. none: "
+            "never, so every run starts at --from."
         ),
     ] = "after"
 

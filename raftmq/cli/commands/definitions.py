@@ -39,9 +39,20 @@ class _Calls(ClientPart):
 @client_command
 async def apply(
     target: Target,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The definitions file.", show_default=False)],
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE",
+            help="The file that lists the topics, queues, exchanges, users and ACLs to create.",
+            show_default=False,
+        ),
+    ],
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show what is missing or different without changing anything.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Show which definitions the cluster lacks or has with different settings, without changing anything.",
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -22,7 +22,7 @@ from raftmq.client.exchanges import (
 )
 from raftmq.errors import AlreadyExists, UnknownExchange
 
-app = typer.Typer(help="Manage exchanges and bindings, and trace routes.", no_args_is_help=True)
+app = typer.Typer(help="Manage exchanges and bindings, and show where a record would be routed.", no_args_is_help=True)
 
 ExchangeArgument = Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)]
 RoutingKeyOption = Annotated[

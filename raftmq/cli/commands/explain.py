@@ -16,7 +16,9 @@ from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
 
-app = typer.Typer(help="Diagnose the cluster, a partition, a group, a node or a record.", no_args_is_help=True)
+app = typer.Typer(
+    help="Diagnose the cluster, a partition, a consumer group, a queue, a node or a record.", no_args_is_help=True
+)
 TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.")]
 PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.")]
 _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
@@ -70,7 +72,9 @@ async def explain_group(
 async def explain_queue(
     target: Target,
     topic: TopicArgument,
-    group: Annotated[str, typer.Argument(metavar="GROUP", help="The queue group's name.")],
+    group: Annotated[
+        str, typer.Argument(metavar="GROUP", help="The name of the work queue (queue group) on the topic.")
+    ],
     as_json: JsonOption = False,
 ) -> None:
     """Explain why messages are waiting in a queue group."""
@@ -92,7 +96,14 @@ async def explain_node(
 @client_command
 async def explain_operation(
     target: Target,
-    operation: Annotated[int, typer.Argument(metavar="ID", min=1, help="The operation's id.")],
+    operation: Annotated[
+        int,
+        typer.Argument(
+            metavar="ID",
+            min=1,
+            help="The id of a cluster operation, such as a node drain, from 'raftmq cluster operations'.",
+        ),
+    ],
     as_json: JsonOption = False,
 ) -> None:
     """Explain what a cluster operation is waiting for."""

@@ -45,7 +45,7 @@ def init(
             min=1,
             max=PORT_MAX,
             metavar="PORT",
-            help="The client port of the first node. All other ports are derived from it.",
+            help="The port on which the first node accepts clients. All other port numbers are derived from it.",
         ),
     ] = FIRST_PORT,
     data: Annotated[

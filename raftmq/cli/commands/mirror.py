@@ -29,7 +29,8 @@ from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Source, Warn
 
 app = typer.Typer(
-    help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies.",
+    help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make them "
+    "writable.",
     no_args_is_help=True,
 )
 
@@ -65,7 +66,8 @@ class SourceOptions:
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A client certificate for the source raftmq cluster, or its ca.pem if it needs none.",
+            help="The client certificate for TLS connections to the source raftmq cluster. If the source does not "
+            "require client certificates, give its CA certificate (ca.pem).",
         ),
     ] = None
     source_user: Annotated[
@@ -174,11 +176,16 @@ async def run_mirror(
     interval: Annotated[
         float,
         typer.Option(
-            min=0.1, max=10, help="How often to copy topic settings and group offsets from the source, in seconds."
+            min=0.1,
+            max=10,
+            help="How often to copy topic settings and consumer group offsets from the source, in seconds.",
         ),
     ] = MirrorOptions.interval_s,
     skip_deleted: Annotated[
-        bool, typer.Option("--skip-deleted", help="Continue if the source deletes records before they are copied.")
+        bool,
+        typer.Option(
+            "--skip-deleted", help="Skip records that the source deletes before they are copied, and keep mirroring."
+        ),
     ] = False,
 ) -> None:
     """Copy topics into this cluster until they are promoted.
@@ -285,7 +292,9 @@ def promote(
         ),
     ] = False,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror to finish copying.")] = 60,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would be promoted without changing anything.")
+    ] = False,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:

@@ -11,7 +11,10 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.client.policies import PolicyDescription
 
-app = typer.Typer(help="Manage policies, which configure queues and exchanges by name.", no_args_is_help=True)
+app = typer.Typer(
+    help="Manage policies, which apply settings to all queues and exchanges whose names match a pattern.",
+    no_args_is_help=True,
+)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the policy.", show_default=False)]
 VhostOption = Annotated[str, typer.Option(help="The virtual host of the policy.")]

@@ -87,8 +87,8 @@ async def produce(
         str | None,
         typer.Option(
             metavar="ID",
-            help="Deduplicate by this id: running the command again with the same input and id appends nothing twice. "
-            "Limited to 10,000 records.",
+            help="An idempotency key for the whole input: running the command again with the same input and id writes "
+            "no duplicates. Limited to 10,000 records.",
         ),
     ] = None,
     deletions: Annotated[

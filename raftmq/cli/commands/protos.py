@@ -17,8 +17,10 @@ DESCRIPTOR_SET = "raftmq.binpb"
 
 @edge()
 def protos(
-    directory: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The directory to write to.")] = Path("proto"),
-    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files that differ.")] = False,
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIRECTORY", help="The directory to write the .proto files to.")
+    ] = Path("proto"),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files whose content differs.")] = False,
 ) -> None:
     """Write the .proto files and the descriptor set of the gRPC API to a directory.
 

@@ -45,8 +45,8 @@ async def publish(
         str,
         typer.Option(
             metavar="ID",
-            help="Deduplicate by this id: running the command again with the same input and id appends nothing twice "
-            "to any topic. The stored deduplication ids are ID/1, ID/2 and so on, one for every 500 lines.",
+            help="An idempotency key for the whole input: running the command again with the same input and id writes "
+            "no duplicates to any topic. Each batch of up to 500 lines gets its own message id: ID/1, ID/2 and so on.",
         ),
     ] = "",
     as_json: JsonOption = False,

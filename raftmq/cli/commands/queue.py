@@ -49,7 +49,8 @@ from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 app = typer.Typer(
-    help="Use topics as queues: receive messages, and manage queue groups and dead letters.", no_args_is_help=True
+    help="Use topics as queues: receive messages, and manage work queues (queue groups) and dead letters.",
+    no_args_is_help=True,
 )
 
 for command in (receive, ack, release, retry, park, extend, peek, pipe, processed, move_back):
@@ -107,8 +108,8 @@ async def set_group(
         int,
         typer.Option(
             min=0,
-            help="Apply the change only if the group's settings still have this version number, which guards against "
-            "concurrent changes. 0 accepts any version.",
+            help="Apply the change only if the queue group's settings still have this version number, which guards "
+            "against concurrent changes. 0 accepts any version.",
         ),
     ] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
@@ -147,7 +148,9 @@ async def show_group_settings(
     name: Annotated[
         str,
         typer.Argument(
-            metavar="TOPIC", help="The topic of the queue group whose current settings to show.", show_default=False
+            metavar="TOPIC",
+            help="The queue group's topic. Give it with GROUP to also show that queue group's current settings.",
+            show_default=False,
         ),
     ] = "",
     group: Annotated[
@@ -350,7 +353,9 @@ async def redrive(
     ] = 0,
     timeout_ms: Annotated[
         int,
-        duration_option("--timeout", "Stop after this long, and report the rest as remaining.", low=1, high=300_000),
+        duration_option(
+            "--timeout", "Stop redriving after this long, and report how many dead letters remain.", low=1, high=300_000
+        ),
     ] = 30_000,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the matching dead letters without redriving them.")
@@ -477,7 +482,8 @@ def seek(
         str,
         typer.Argument(
             metavar="earliest|latest|OFFSET|TIME",
-            help="The position to restart from, in the same format as 'consume --from'.",
+            help="The position from which to deliver messages: earliest, latest, an offset, or an append time such as "
+            "2026-01-31T08:00 or 15m (ago).",
             show_default=False,
         ),
     ],
@@ -531,7 +537,7 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
         output.say(f"group {group} of topic {name} is not paused, and its circuit breaker is closed in {where}")
     elif partition is not None:
         raise CommandError(
-            f"the circuit breaker of partition {partition} is closed, but group {group} is still paused",
+            f"the circuit breaker of partition {partition} is closed, but queue group {group} is still paused",
             hint="run the command without --partition to resume the whole group",
         )
 
@@ -541,10 +547,18 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
 async def cancel(
     target: Target,
     name: TopicArgument,
-    partition: Annotated[int, typer.Argument(min=0, help="The partition of the scheduled record.", show_default=False)],
-    offset: Annotated[int, typer.Argument(min=0, help="The offset of the scheduled record.", show_default=False)],
+    partition: Annotated[
+        int,
+        typer.Argument(
+            min=0, help="The partition of the record whose delayed delivery is cancelled.", show_default=False
+        ),
+    ],
+    offset: Annotated[
+        int,
+        typer.Argument(min=0, help="The offset of the record whose delayed delivery is cancelled.", show_default=False),
+    ],
     group: Annotated[
-        str, typer.Option(help="Cancel the delivery only for this queue group. Default: all groups.")
+        str, typer.Option(help="Cancel the delivery only for this queue group. Default: all queue groups of the topic.")
     ] = "",
 ) -> None:
     """Cancel the delivery of a scheduled record that is not due yet."""
@@ -554,7 +568,9 @@ async def cancel(
         output.say(f"cancelled for {group_name}")
     if too_late:
         raise CommandError(
-            f"it is too late to cancel the delivery for these queue groups: {', '.join(too_late)}", code=ExitCode.FAILED
+            "it is too late to cancel the delivery for these queue groups, because the record is no longer delayed: "
+            f"{', '.join(too_late)}",
+            code=ExitCode.FAILED,
         )
     if not cancelled:
         raise CommandError(

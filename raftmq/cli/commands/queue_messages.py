@@ -41,7 +41,11 @@ from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.client.types import NewRecord
 
 ErrorOption = Annotated[
-    str, typer.Option(help="An error description to store with the message. It is shown with dead letters.")
+    str,
+    typer.Option(
+        help="A description of why processing failed. It is stored with the message, and shown if the message is "
+        "dead-lettered."
+    ),
 ]
 PartitionOption = Annotated[
     int | None, typer.Option("--partition", "-p", min=0, help="Limit the command to this partition.")
@@ -60,16 +64,17 @@ async def receive(
     then: Annotated[
         Then,
         typer.Option(
-            help="What to do with each message after printing it. hold keeps it leased and prints its token before the"
-            " value. Until the lease expires, you can pass the token to 'queue ack', 'release', 'retry', 'park' "
-            "or 'extend'."
+            help="What to do with each message after printing it: ack (acknowledge), release (requeue), retry "
+            "(redeliver after a delay), park (dead-letter) or hold. hold leaves it unacknowledged, and prints a token "
+            "before the value. Until the lease (visibility timeout) expires, you can pass the token to 'queue ack', "
+            "'release', 'retry', 'park' or 'extend'."
         ),
     ] = "ack",
     lease_ms: Annotated[
         int | None,
         duration_option(
             "--lease",
-            "How long each message is hidden from other consumers. Default: the group's setting.",
+            "How long each message is hidden from other consumers. Default: the queue group's lease setting.",
             low=LEASE_MS_MIN,
             high=LEASE_MS_MAX,
         ),
@@ -78,7 +83,12 @@ async def receive(
         int | None, typer.Option("--partition", "-p", min=0, help="Receive only from this partition.")
     ] = None,
     worker: Annotated[
-        str, typer.Option(metavar="NAME", help="The worker name that 'peek --state leased' shows for these messages.")
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="A name for this consumer. 'raftmq queue peek --state leased' shows it next to the consumer's "
+            "unacknowledged messages.",
+        ),
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line, with all fields.")] = False,
 ) -> None:
@@ -147,7 +157,11 @@ class LeasedMessages:
     name: TopicArgument
     group: GroupArgument
     tokens: Annotated[
-        list[str], typer.Argument(metavar="TOKEN", help="The message tokens that 'queue receive --then hold' printed.")
+        list[str],
+        typer.Argument(
+            metavar="TOKEN",
+            help="The tokens (receipt handles) of the messages, as printed by 'raftmq queue receive --then hold'.",
+        ),
     ]
 
     def decoded(self) -> list[bytes]:
@@ -184,7 +198,7 @@ class LeasedMessages:
                 processed_keys=processed,
             )
         if settled.at_end:
-            output.notice(f"{len(settled.at_end)} reached the delivery limit, and are parked or dropped")
+            output.notice(f"{len(settled.at_end)} reached the delivery limit, and are dead-lettered or dropped")
         if settled.already_processed:
             before = ", ".join(keys[position] for position in settled.already_processed)
             output.notice(f"already processed as duplicates: {before}")
@@ -208,8 +222,8 @@ async def ack(
         list[str] | None,
         typer.Option(
             metavar="KEY",
-            help="A deduplication key to record atomically with the acknowledgement; 'queue processed' looks it up. "
-            "Give one per token, in the same order, and '' for none.",
+            help="An idempotency key to record atomically with the acknowledgement, so that 'raftmq queue processed' "
+            "can tell later whether the work was done. Give one per message token, in the same order, and '' for none.",
         ),
     ] = None,
 ) -> None:
@@ -234,7 +248,7 @@ async def retry(
     target: Target,
     held: LeasedMessages,
     delay_ms: Annotated[
-        int | None, duration_option("--delay", "Delay before redelivery. Default: the group's back-off.")
+        int | None, duration_option("--delay", "Delay before redelivery. Default: the queue group's retry back-off.")
     ] = None,
     error: ErrorOption = "",
 ) -> None:
@@ -266,15 +280,18 @@ async def extend(
     lease_ms: Annotated[
         int | None,
         duration_option(
-            "--lease", "New lease duration, counted from now. Default: the group's setting.", high=LEASE_MS_MAX
+            "--lease",
+            "How long the messages stay hidden from other consumers, counted from now. Default: the queue "
+            "group's lease setting.",
+            high=LEASE_MS_MAX,
         ),
     ] = None,
     alone: Annotated[
         bool,
         typer.Option(
             "--alone",
-            help="Change the lease of only these messages. By default, messages that were received together share "
-            "one lease. With this option, --lease can also shorten the lease, down to 0.",
+            help="Change the lease (visibility timeout) of only these messages. By default, messages that were "
+            "received together share one lease. With this option, --lease can also shorten the lease, down to 0.",
         ),
     ] = False,
 ) -> None:
@@ -304,7 +321,13 @@ async def peek(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    state: Annotated[State, typer.Option(help="Show the messages that are in this state.")] = "parked",
+    state: Annotated[
+        State,
+        typer.Option(
+            help="Show the messages that are in this state. leased messages are in flight, and parked messages are "
+            "dead letters."
+        ),
+    ] = "parked",
     partition: PartitionOption = None,
     maximum: Annotated[
         int, typer.Option("--max", min=1, max=100_000, help="Maximum number of messages to show per partition.")
@@ -412,7 +435,9 @@ async def pipe(
     reply: Annotated[
         bool,
         typer.Option(
-            "--reply", help="Send the command's whole output as the reply to a request (see 'raftmq request')."
+            "--reply",
+            help="Treat each message as a request (see 'raftmq request'), and send the command's whole output to its "
+            "reply topic.",
         ),
     ] = False,
     processed_key: Annotated[
@@ -420,7 +445,7 @@ async def pipe(
         typer.Option(
             metavar="key|header:NAME",
             help="Deduplicate by the message's key or by a header. The command still runs for every message, but only "
-            "one output per key is published. 'queue processed' looks the key up.",
+            "one output per key is published. 'raftmq queue processed' shows whether a key has been seen.",
         ),
     ] = "",
 ) -> None:
@@ -526,7 +551,13 @@ async def processed(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="The deduplication keys to look up.")],
+    keys: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="KEY",
+            help="The idempotency keys to look up, as recorded by 'queue ack' or 'queue pipe' with --processed-key.",
+        ),
+    ],
     as_json: JsonOption = False,
 ) -> None:
     """Look up the deduplication keys that a queue group has recorded as processed.

@@ -25,10 +25,13 @@ async def move_back(
         bool,
         typer.Option(
             "--allow-duplicates",
-            help="Move the messages even if other queue groups will then receive them a second time.",
+            help="Move the messages even if the original topic has other queue groups, which will then receive them a "
+            "second time.",
         ),
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan without moving anything.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would be moved without moving anything.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Move the messages of a dead-letter queue back to the queues that they came from.

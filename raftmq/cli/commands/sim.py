@@ -39,7 +39,7 @@ def sim(
         bool,
         typer.Option(
             "--resume",
-            help="Continue an interrupted batch. Give the same --seeds, and the batch's first seed as --start "
+            help="Continue an interrupted series of simulations. Give the same --seeds, and its first seed as --start "
             "(default 0). Seeds that are already in the results file are skipped, and the summary covers the whole "
             "file.",
         ),
@@ -50,7 +50,8 @@ def sim(
         bool,
         typer.Option(
             "--shrink",
-            help="Minimize a failure by removing faults for as long as the run still fails. Use with --seed.",
+            help="Reduce a failing simulation to a minimal case by removing injected faults while it still fails. Use "
+            "with --seed.",
         ),
     ] = False,
     jobs: Annotated[

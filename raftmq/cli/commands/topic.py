@@ -96,7 +96,9 @@ async def create(
     ] = False,
     queue: Annotated[
         list[str] | None,
-        typer.Option(metavar="GROUP", help="Create this queue group together with the topic. Can be repeated."),
+        typer.Option(
+            metavar="GROUP", help="Also create a work queue (queue group) with this name on the topic. Can be repeated."
+        ),
     ] = None,
     *,
     changes: dict[str, Any],
@@ -130,7 +132,9 @@ async def alter(
     if_version: Annotated[
         int,
         typer.Option(
-            min=0, help="Apply the change only if the topic has this version, which 'topic describe --json' shows."
+            min=0,
+            help="Apply the change only if the topic still has this version number, which guards against concurrent "
+            "changes. 'topic describe --json' shows the version.",
         ),
     ] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
@@ -204,7 +208,8 @@ async def describe(
         bool,
         typer.Option(
             "--touch",
-            help="Mark the topic as used, which postpones its automatic deletion under the 'unused' setting.",
+            help="Reset the topic's idle timer. A topic with the 'unused' setting is deleted after being idle for "
+            "that long.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -240,7 +245,12 @@ async def producers(
     producer_id: Annotated[
         int, typer.Option("--producer", min=0, help="Show only the producer with this id. 0 shows all.")
     ] = 0,
-    limit: Annotated[int, typer.Option("--max", min=1, help="Maximum number of rows to show.")] = 1_000,
+    limit: Annotated[
+        int,
+        typer.Option(
+            "--max", min=1, help="Maximum number of entries to show. Each entry is one producer in one partition."
+        ),
+    ] = 1_000,
     as_json: JsonOption = False,
 ) -> None:
     """Show the state that each partition keeps about idempotent producers in order to detect duplicates."""

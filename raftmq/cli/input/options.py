@@ -116,7 +116,7 @@ class ExtrasOptions:
         typer.Option(
             min=0,
             max=255,
-            help="Message priority. Queue groups deliver records with a higher priority first.",
+            help="Message priority. Work queues (queue groups) deliver records with a higher priority first.",
             show_default=False,
         ),
     ] = 0
@@ -124,15 +124,16 @@ class ExtrasOptions:
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Delay delivery to queue groups until this time: 2026-01-31T08:00, or a delay on the cluster's clock,"
-            " such as 90s, 15m or 2h.",
+            help="Delay delivery to queue consumers until this time: 2026-01-31T08:00, or a delay on the cluster's "
+            "clock, such as 90s, 15m or 2h.",
         ),
     ] = None
     expires_at: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Stop delivering the records to queue groups at this time, in the same format as --deliver-at.",
+            help="Expire the records at this time, after which queue consumers no longer receive them: "
+            "2026-01-31T08:00, or a duration from now such as 15m.",
         ),
     ] = None
 

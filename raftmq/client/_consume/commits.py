@@ -179,7 +179,10 @@ def expect_read(
     """
     for key in partitions:
         if key in owned and topic_ids.get(key, owned[key].topic_id) != owned[key].topic_id:
-            raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
+            raise StaleMember(
+                f"topic {key[0]} has been deleted and created again, so its old offsets cannot be committed",
+                field="offsets",
+            )
         is_older = hand is not None and hand.key == key and hand.is_lost
         if key not in owned or owned[key].is_lost or is_older:
             raise StaleMember(f"this consumer is not assigned partition {key[0]}/{key[1]}", field="offsets")
@@ -238,7 +241,11 @@ async def starting_offsets(
     starts = {key: committed[key] for key in sorted(wanted) if key in committed}
     missing = sorted(wanted.keys() - starts.keys())
     if missing and settings.start == "error":
-        raise OffsetOutOfRange(f"the group has no committed offset for {missing}, and start is 'error'", field="start")
+        raise OffsetOutOfRange(
+            f"the consumer group has no committed offset for {missing}, and start is 'error': "
+            "commit one, or set start to 'earliest' or 'latest'",
+            field="start",
+        )
     unled: RaftmqError | None = None
     for topic, topic_id in sorted({(key[0], wanted[key]) for key in missing}):
         numbers = [number for name, number in missing if name == topic]

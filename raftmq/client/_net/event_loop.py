@@ -222,7 +222,8 @@ class LoopThread:
         if self.is_current:
             work.close()
             raise RuntimeError(
-                "a callback that runs on the client's thread cannot wait for the client, because that would deadlock"
+                "a callback that runs on the client's thread cannot wait for the client, because that would "
+                "deadlock: make blocking calls from another thread"
             )
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         self._waits.add(future)

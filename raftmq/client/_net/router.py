@@ -135,7 +135,8 @@ class ClusterImage:
             self.cluster_id = cluster_id
         elif cluster_id and cluster_id != self.cluster_id:
             raise PreconditionFailed(
-                f"this client is connected to cluster {self.cluster_id}, but a node of cluster {cluster_id} answered",
+                f"this client is connected to cluster {self.cluster_id}, but a node of cluster {cluster_id} answered: "
+                "check that all addresses belong to one cluster",
                 outcome=Outcome.UNKNOWN,
             )
 

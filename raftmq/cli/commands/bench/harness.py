@@ -69,7 +69,14 @@ InFlightOption = Annotated[
     int,
     typer.Option("--in-flight", min=1, max=64, help="Maximum number of batches in flight per partition and producer."),
 ]
-AcksOption = Annotated[AcksName, typer.Option("--acks", help="The acknowledgement level that producers wait for.")]
+AcksOption = Annotated[
+    AcksName,
+    typer.Option(
+        "--acks",
+        help="Which replicas must store a record before it is acknowledged: all in-sync replicas, a quorum, the "
+        "leader, or none.",
+    ),
+]
 
 Benchmark = Callable[[BenchCluster, Floors], Awaitable[Result]]
 

@@ -56,11 +56,15 @@ class QueueBenchmark:
         typer.Option(
             min=1,
             metavar="N",
-            help="Number of messages in the backlog. All of them are leased at once for the memory measurement.",
+            help="Number of messages to put in the queue. To measure memory use, all of them are received and left "
+            "unacknowledged.",
         ),
     ] = 1_000_000
     workers: Annotated[
-        int, typer.Option(min=1, help="Number of workers. They run in one process, each with one request in flight.")
+        int,
+        typer.Option(
+            min=1, help="Number of queue consumers. They run in one process, each with one request in flight."
+        ),
     ] = 8
     batch: Annotated[
         int, typer.Option(min=1, max=10_000, help="Number of messages per Receive request and per Ack request.")

@@ -38,7 +38,12 @@ def soak(
     ] = MINUTES,
     keep: Annotated[
         int,
-        typer.Option("--keep", min=0, metavar="MB", help="Megabytes to retain per partition. 0 retains everything."),
+        typer.Option(
+            "--keep",
+            min=0,
+            metavar="MB",
+            help="The topic's retention limit, in megabytes per partition. 0 retains everything.",
+        ),
     ] = KEPT_MEGABYTES,
     size: SizeOption = 100,
     acks: AcksOption = AcksName.ALL,

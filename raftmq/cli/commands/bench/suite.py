@@ -65,7 +65,10 @@ def everything(
         int, typer.Option(min=1, help="Number of partitions for the benchmarks that use many partitions.")
     ] = 1000,
     volume: Annotated[
-        int, typer.Option(min=1, metavar="MB", help="Megabytes that the restart benchmark writes first.")
+        int,
+        typer.Option(
+            min=1, metavar="MB", help="Megabytes that the restart benchmark writes before it restarts the nodes."
+        ),
     ] = VOLUME_MEGABYTES,
     summary: Annotated[
         Path | None,

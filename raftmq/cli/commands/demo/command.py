@@ -48,7 +48,11 @@ def demo(
     ] = Scenario.FLIGHTS,
     source: Annotated[
         Path | None,
-        typer.Option("--input", metavar="FILE", help="Use this CSV or JSON Lines file instead of the flights dataset."),
+        typer.Option(
+            "--input",
+            metavar="FILE",
+            help="Use this CSV or JSON Lines file instead of the sample dataset of New York flights.",
+        ),
     ] = None,
     key: Annotated[
         str | None,

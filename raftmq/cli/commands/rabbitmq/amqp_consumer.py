@@ -218,7 +218,7 @@ class Source:
                 kind, _, size = FRAME_HEAD.unpack_from(data, at)
                 end = at + FRAME_HEAD.size + size
                 if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or data[end : end + 1] not in (b"", b"%c" % FRAME_END):
-                    raise AmqpError(Code.FRAME_ERROR, f"it sent {data[at : at + 20]!r}")
+                    raise AmqpError(Code.FRAME_ERROR, f"it sent an invalid frame: {data[at : at + 20]!r}")
                 if end >= len(data):
                     break
                 self._on_frame(kind, data[at + FRAME_HEAD.size : end])

@@ -33,7 +33,7 @@ def selected(definitions: Definitions, vhost: str | None, into: str | None) -> d
         return {name: VirtualHost(name) for name in ([vhost] if vhost is not None else names or ["/"])}
     if vhost is None and len(used) > 1:
         raise CommandError(
-            "--into must not merge virtual hosts, but the file has several",
+            "--into imports a single virtual host, but the file has several",
             hint=f"use --vhost to choose one of: {', '.join(used)}",
             code=ExitCode.USAGE,
         )
