@@ -124,19 +124,21 @@ class UnknownNode(NotFound):
 
 
 class UnknownOperation(NotFound):
-    """The cluster has no operation with this id."""
+    """The cluster has no operation, such as a node drain or a replica move, with this id."""
 
     reason = "UNKNOWN_OPERATION"
 
 
 class UnknownPlan(NotFound):
-    """The caller has no plan with this id. It has expired, or the node that created it has restarted."""
+    """The caller has no plan (a change previewed with a dry run) with this id. It has expired, or the node that created
+    it has restarted.
+    """
 
     reason = "UNKNOWN_PLAN"
 
 
 class UnknownQueueGroup(NotFound):
-    """The topic has no queue group of that name. Only Receive and SetGroup create queue groups."""
+    """The topic has no work queue (queue group) of that name. Only the Receive and SetGroup requests create one."""
 
     reason = "UNKNOWN_QUEUE_GROUP"
 
@@ -290,13 +292,16 @@ class TransactionAborted(PreconditionFailed):
 
 
 class LeaseExpired(PreconditionFailed):
-    """The message's lease has expired, or the message was already settled under it. Another worker may have it."""
+    """The message's lease (visibility timeout) has expired, or this delivery was already acknowledged or rejected.
+    Another consumer may have the message.
+    """
 
     reason = "LEASE_EXPIRED"
 
 
 class QueuePaused(PreconditionFailed):
-    """The queue group is paused. It delivers no messages, but leased messages can still be settled.
+    """The work queue (queue group) is paused. It delivers no messages, but those in flight can still be acknowledged or
+    rejected.
 
     An open circuit breaker does not cause this error.
     """
@@ -306,20 +311,21 @@ class QueuePaused(PreconditionFailed):
 
 
 class UnknownMember(PreconditionFailed):
-    """The consumer is not, or no longer, a member of the group. Others read its partitions, so it must stop and
-    rejoin."""
+    """The consumer is not, or no longer, a member of the consumer group. Others read its partitions, so it must stop
+    and rejoin.
+    """
 
     reason = "UNKNOWN_MEMBER"
 
 
 class FencedMember(PreconditionFailed):
-    """Another member has taken over this member's instance id."""
+    """Another member of the consumer group has taken over this member's instance id."""
 
     reason = "FENCED_MEMBER"
 
 
 class StaleMember(PreconditionFailed):
-    """The member's epoch or assignment is out of date, so the partition may belong to another member."""
+    """The consumer group member's epoch or assignment is out of date, so the partition may belong to another member."""
 
     reason = "STALE_MEMBER"
 
@@ -354,14 +360,16 @@ class UnexpectedOffset(_NotAppliedError):
 
 
 class UnexpectedVersion(_NotAppliedError):
-    """The topic or queue group has changed since the caller read it. Metadata has the current ``version``."""
+    """The topic or work queue (queue group) has changed since the caller read it. Metadata has the current
+    ``version``.
+    """
 
     reason = "UNEXPECTED_VERSION"
     code = "ABORTED"
 
 
 class PlanOutdated(_NotAppliedError):
-    """The state has changed since the plan was made. Nothing was applied."""
+    """The cluster's state has changed since the change was previewed as a plan. Nothing was applied."""
 
     reason = "PLAN_OUTDATED"
     code = "ABORTED"
@@ -388,7 +396,7 @@ class Overloaded(Exhausted):
 
 
 class QueueFull(Exhausted):
-    """The partition has reached the depth limit of its topic or of a queue group.
+    """The partition's backlog has reached the limit of its topic or of a work queue (queue group).
 
     Metadata has ``measure`` (records, bytes or age_ms), ``depth``, ``limit``, the ``overflow`` policy, and the
     ``queue_group`` if the limit is a group's.
@@ -442,7 +450,9 @@ class MessageTooLarge(_NotAppliedError):
 
 
 class DeadlineExceeded(RaftmqError):
-    """The request timed out. If the outcome is APPLIED, metadata has the receipt's ``base_offset``."""
+    """The request timed out. If the batch was appended nevertheless (outcome APPLIED), metadata has its
+    ``base_offset``.
+    """
 
     reason = code = "DEADLINE_EXCEEDED"
     retriable = True

@@ -1,4 +1,4 @@
-"""The settings of topics and of queue groups. Each setting is declared by one field.
+"""The settings of topics and of work queues (queue groups). Each setting is declared by one field.
 
 ``raftmq.common.settings_schema`` derives from the fields: checks, defaults, the conversion to API messages and log
 events, ``NAME=VALUE`` on the command line, and the tables in the docs. The modules that apply a setting describe its
@@ -40,8 +40,8 @@ class Overflow(IntEnum):
 
 @frozen
 class DepthLimit:
-    """A per-partition limit on a topic's unread records, or on a queue group's unfinished messages. 0 means no
-    limit.
+    """A per-partition backlog limit: on a topic's unread records, or on a work queue's unacknowledged messages. 0 means
+    no limit.
     """
 
     max_records: int = 0
@@ -66,7 +66,7 @@ NO_LIMIT = DepthLimit()
 
 
 class _WithDepth:
-    """Combines the five settings of a depth limit into a `DepthLimit`."""
+    """Combines the five settings of a backlog limit into a `DepthLimit`."""
 
     max_depth_records: int
     max_depth_bytes: int
@@ -190,7 +190,7 @@ class TopicSettings(_WithDepth):
 
 @dataclass(frozen=True)
 class QueueSettings(_WithDepth):
-    """The settings of a queue group."""
+    """The settings of a work queue (queue group)."""
 
     start: Literal["earliest", "latest"] = setting(
         "earliest", CHOICE, choices=("earliest", "latest"), since=2,
@@ -381,7 +381,7 @@ class QueueSettings(_WithDepth):
 
     @property
     def has_dead_letters(self) -> bool:
-        """Whether parked messages are forwarded to a dead-letter destination."""
+        """Whether dead letters are forwarded to a dead-letter topic or exchange."""
         return bool(self.dead_letter_topic or self.dead_letter_exchange)
 
     @property

@@ -122,7 +122,9 @@ class LocalCluster:
         return pid if config_file == str(self.config_file) else None
 
     def elsewhere(self, node: NodeId) -> str | None:
-        """Return the configuration file of the running node if it differs from `config_file`, or None otherwise."""
+        """Return the path of the configuration file that a running node was started with, if it is not this cluster's
+        file. Otherwise return None.
+        """
         _, config_file = self._found(node)
         return None if config_file == str(self.config_file) else config_file
 
@@ -289,7 +291,8 @@ class LocalCluster:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
-        """Find a node that is not ready yet, and return (node id, reason, is unresponsive), or None if all are ready.
+        """Find a node that is not ready yet, and return its id, the reason and whether it is unresponsive, or None if
+        all are ready.
 
         An unresponsive node is reported first, because the others may be waiting for it.
         """

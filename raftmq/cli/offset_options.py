@@ -95,7 +95,9 @@ class OffsetRanges:
         """The first and last offset of each range, in order of acknowledgement, which may differ from offset order."""
 
     def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
-        """Add `count` records from offset `first` on. The offset is None for old duplicates and with acks NONE."""
+        """Add `count` consecutive offsets from `first` on. Nothing is added if `first` is None, which means that the
+        broker did not report the offset.
+        """
         if first is None:
             return
         runs = self._runs[topic, partition]

@@ -35,7 +35,7 @@ _BARE_NUMBER = re.compile(r"[0-9.]+")
 
 
 class OldOption(TyperOption):
-    """A hidden alias for a renamed option. It forwards its value before the current option is processed."""
+    """A hidden alias that accepts the former name of a renamed option, and passes its value to the current option."""
 
     def __init__(self, option: Any, old_name: str, *, negates: bool = False) -> None:
         vars(self).update(vars(option))

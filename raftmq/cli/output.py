@@ -87,7 +87,7 @@ def say(text: str) -> None:
 
 
 def show_result(document: object, readable: RenderableType, *, as_json: bool) -> None:
-    """Print a result as JSON or in readable form. Brackets in a plain text are not taken for markup."""
+    """Print a result as JSON or in readable form. Brackets in a string are not interpreted as Rich markup."""
     if as_json:
         show_json(document)
     else:

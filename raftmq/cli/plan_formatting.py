@@ -1,4 +1,6 @@
-"""Formats the plan of a cluster operation: the replicas that move, their size, the duration, and how to undo it."""
+"""Formats the preview of a cluster operation, such as a node drain: the replicas that move, their size, the duration,
+and how to undo it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ _DURATIONS = ((172_800, 86_400, "days"), (7_200, 3_600, "hours"), (120, 60, "min
 
 
 def summary(plan: OperationPlan) -> str:
-    """Summarize how many replicas and how much data a plan moves."""
+    """Summarize how many replicas and how much data a cluster operation would move."""
     size = sum(move.bytes for move in plan.moves)
     if plan.moves:
         return f"{output.plural(len(plan.moves), 'replica')} to move, {output.size(size)}, {_about(plan.duration_ms)}"
@@ -21,7 +23,7 @@ def summary(plan: OperationPlan) -> str:
 
 
 def tables(plan: OperationPlan) -> RenderableType:
-    """Render the planned moves, and what each node holds before and after them."""
+    """Render the planned replica moves, and what each node stores before and after them."""
     moves = [
         (f"{move.topic}/{move.partition}", move.from_node_id, move.to_node_id, output.size(move.bytes))
         for move in plan.moves[:MOVES_SHOWN]

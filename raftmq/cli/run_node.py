@@ -33,7 +33,8 @@ STOP_MARGIN_S = 5.0
 
 
 def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int | None, Path] | None:
-    """Return the node and the file of ``[--node ID] [--config FILE]``, or None for any other command line.
+    """Return the node id and configuration file from arguments of the form ``[--node ID] [--config FILE]``, or None for
+    any other command line.
 
     Typer parses the others, and reports their errors.
     """

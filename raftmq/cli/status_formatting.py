@@ -133,7 +133,7 @@ def partition_row(topic: TopicDescription, partition: PartitionDescription, snap
 
 
 def as_json(snapshot: Snapshot) -> dict[str, object]:
-    """Describe the snapshot for ``--json``. ``replicas`` is null for a node that did not answer."""
+    """Describe the cluster's status for ``--json``. ``replicas`` is null for a node that did not answer."""
     state = health(snapshot)
     return {
         "health": state.level.value,

@@ -205,7 +205,8 @@ class Users(ClientPart):
     async def set_verifiers(
         self, name: str, verifiers: Iterable[Verifier], *, replace: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
-        """Add a user with password verifiers that were derived elsewhere, as an import from another broker does.
+        """Add a user with existing password hashes (verifiers) instead of a password, as when importing from another
+        broker.
 
         With `replace`, change the password of an existing user instead. Raises AlreadyExists, NotFound or
         InvalidArgument.

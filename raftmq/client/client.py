@@ -265,8 +265,9 @@ class Client(PublishingClient):
     def consumer(self, topic: str | Sequence[str], *, group: str, **options: Unpack[GroupOptions]) -> GroupConsumer: ...
 
     def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
-        """Create a standalone consumer (see `topic_consumer`) or, with `group`, a group member (see
-        `group_consumer`)."""
+        """Create a standalone consumer (see `topic_consumer`) or, with `group`, a consumer group member (see
+        `group_consumer`).
+        """
         return self.topic_consumer(topic, **options) if group is None else self.group_consumer(topic, group, **options)
 
     def group_consumer(self, topics: str | Sequence[str], group: str, **options: Unpack[GroupOptions]) -> GroupConsumer:
@@ -375,7 +376,8 @@ class Client(PublishingClient):
         unavailable_timeout_ms: int = 120_000,
         key_run_max: int = 1,
     ) -> QueueWorker:
-        """Create a worker for a queue group. A missing group is created with default settings. See `QueueWorker`.
+        """Create a consumer for a work queue (queue group), which is created with default settings if it is missing.
+        See `QueueWorker`.
 
         - worker: the name that operators see. By default, it is generated from the host name and process id.
         - lease_ms: the time limit for processing a message, 100 ms to 12 h. With None, leases are extended for as long

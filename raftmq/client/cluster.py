@@ -78,7 +78,7 @@ class _SurveyCollector:
         return ""
 
     def reaching(self, node: int) -> NodeChannel:
-        """Return the channel to a responsive node that can forward a request to `node`, preferring one connected to
+        """Return the channel to a responsive node through which to reach `node`, preferring one that is connected to
         it.
         """
 
@@ -212,8 +212,8 @@ class Cluster(ClientPart):
     async def raise_version(
         self, version: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> ClusterVersion:
-        """Finalize a rolling upgrade by raising the cluster's data format version now, instead of waiting for it to
-        rise automatically.
+        """Finalize a rolling upgrade by raising the cluster's data format version now, instead of waiting for the
+        automatic finalization.
 
         The cluster uses `version` (see ``ClusterVersion.hold``) from then on, and no node can be downgraded to a
         release that does not support it. Nothing happens if the cluster already uses `version`.
@@ -252,7 +252,7 @@ class Cluster(ClientPart):
     async def drain_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Move all replicas and the controller vote off a node.
+        """Move all replicas off a node, and remove it from the controller quorum.
 
         Raises UnknownNode, AlreadyExists if the node is already drained, PreconditionFailed and NotEnoughReplicas.
         """
@@ -416,7 +416,7 @@ class Backups(ClientPart):
     """
 
     async def log_end(self, group_id: int) -> int:
-        """Return a log index of a Raft group that covers every entry acknowledged before this call."""
+        """Return an index in a Raft group's log that is at or after every entry acknowledged before this call."""
         request = backup_pb2.GetLogEndRequest(group_id=group_id)
         response: backup_pb2.GetLogEndResponse = await self._read(
             lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS

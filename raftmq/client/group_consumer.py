@@ -1,4 +1,4 @@
-"""Provides the group consumer, which shares the partitions of its topics with the other members of its group.
+"""Provides the group consumer, which shares the partitions of its topics with the other members of its consumer group.
 
     Membership (heartbeats)
         │ assigned, lost      ^ partitions being read, confirmations
@@ -134,7 +134,7 @@ class GroupConsumer:
 
     @property
     def member_id(self) -> str:
-        """This consumer's member id, which changes when it rejoins the group."""
+        """This consumer's member id, which changes when it rejoins the consumer group."""
         return self._membership.member_id
 
     def position(self, topic: str, partition: int) -> int:
@@ -258,7 +258,7 @@ class GroupConsumer:
         return not owned.is_leaving and owned.key not in self._pauses
 
     def _give(self, owned: Owned, after: int) -> None:
-        """Record that the application has been handed the records of the partition `owned` below the offset `after`.
+        """Record that the application has received a partition's records up to the offset `after`, exclusive.
 
         Once a batch is used up, the other partitions are served first.
         """
@@ -300,8 +300,8 @@ class GroupConsumer:
                 return ready
 
     def _fill(self, owned: Owned) -> bool:
-        """Return whether the partition `owned` has a record ready. An unresponsive leader does not block other
-        partitions: its error is raised only if no other partition has responded for ``unavailable_timeout_ms`` either.
+        """Return whether a partition has a fetched record ready. If its leader is unreachable, the error is raised only
+        if no other partition has responded for ``unavailable_timeout_ms`` either.
         """
         try:
             return owned.fill()
@@ -324,8 +324,8 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """Return whether the records before the offset `after` may be delivered, which for at-most-once delivery
-        requires a successful offset commit first.
+        """Return whether the records below the offset `after` may be returned to the application. With at-most-once
+        delivery, that offset must be committed first.
 
         In commit mode "before", commit that offset first.
         """
@@ -360,7 +360,8 @@ class GroupConsumer:
         await self.close()
 
     async def close(self) -> None:
-        """Stop reading, commit the processed records, and leave the group immediately. Any iteration in progress ends.
+        """Stop reading, commit the processed records, and leave the consumer group immediately. Any iteration in
+        progress ends.
 
         With an instance id, the partitions stay reserved for a successor until the session expires.
         """
@@ -389,7 +390,8 @@ class GroupConsumer:
                 await self._commits.commit_afterwards(unsettled)
 
     def _unsettled(self, has_overslept: bool) -> list[Owned]:
-        """Return the partitions whose processed offsets may still be uncommitted because the group session expired.
+        """Return the partitions whose processed offsets may still be uncommitted because the consumer group session
+        expired.
 
         Without that commit, an application that blocks the event loop for a whole session and then exits would repeat
         the same work on every run.
@@ -417,7 +419,7 @@ class GroupConsumer:
         self._due.set()
 
     def _fail(self, error: BaseException) -> None:
-        """Record the fatal `error` that keeps this consumer out of the group, and wake the iteration."""
+        """Record the fatal `error` that keeps this consumer out of its consumer group, and wake the iteration."""
         self._error = error
         self._changed.set()
 
@@ -515,7 +517,7 @@ class GroupConsumer:
         await stop(owned.fetcher for owned in removed)
 
     async def _assign(self, new: Assignment) -> None:
-        """Start reading newly assigned partitions, each at the group's committed offset."""
+        """Start reading newly assigned partitions, each at the consumer group's committed offset."""
         self._taking, member_id = new, self._membership.member_id
         try:
             await self._commits.fetch(new)
@@ -556,7 +558,8 @@ class GroupConsumer:
         self._due.set()  # leaderless partitions may still have to be started
 
     def _begin(self, key: Partition, topic_id: int, start: int) -> None:
-        """Start reading a partition at `start`, or after the records that this member processed before it lost it.
+        """Start reading a partition at `start`. If this consumer had the partition earlier, skip the records that it
+        processed then.
 
         This skips nothing: all records before `start` had been processed by then, and this member processed the rest.
         If another offset was committed or reset in the meantime, only that offset is used.
@@ -617,7 +620,8 @@ class GroupConsumer:
 
     def _end_transaction(self, *, is_committed: bool) -> None:
         """End the transaction. If it was aborted or its outcome is unknown, its records are redelivered unless the
-        group has committed them."""
+        consumer group has committed their offsets.
+        """
         reads, self._transaction_reads = self._transaction_reads, None
         assert reads is not None
         if is_committed:

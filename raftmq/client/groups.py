@@ -246,7 +246,7 @@ class Groups(ClientPart):
     """Manages consumer groups and their offsets, as ``client.groups``."""
 
     async def list(self, *, timeout_ms: int = TIMEOUT_MS) -> tuple[GroupSummary, ...]:
-        """Return all groups that have members or committed offsets, sorted by name."""
+        """Return all consumer groups that have members or committed offsets, sorted by name."""
         request = groups_pb2.ListConsumerGroupsRequest()
         response = await self._read(lambda node: node.groups.ListConsumerGroups, request, timeout_ms)
         return tuple(
@@ -255,7 +255,7 @@ class Groups(ClientPart):
         )
 
     async def describe(self, group: str, *, lag: bool = True, timeout_ms: int = TIMEOUT_MS) -> GroupDescription:
-        """Describe a group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
+        """Describe a consumer group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
         request = checked(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
         calls = CoordinatorCalls(self._router, group)
         response = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
@@ -264,7 +264,7 @@ class Groups(ClientPart):
     async def committed(
         self, group: str, *, despite_transactions: bool = False, timeout_ms: int = TIMEOUT_MS
     ) -> dict[Partition, CommittedOffset]:
-        """Return a group's committed offsets and their metadata by (topic, partition). Raises UnknownGroup.
+        """Return a consumer group's committed offsets and their metadata by (topic, partition). Raises UnknownGroup.
 
         The result covers every commit acknowledged before the call. If an open transaction commits offsets for the
         group, the call waits for it to end, and raises NotReady on timeout: a consumer that started from the current
@@ -290,7 +290,7 @@ class Groups(ClientPart):
         beside_members: bool = False,
         timeout_ms: int = TIMEOUT_MS,
     ) -> None:
-        """Commit offsets for an application that reads without joining the group. A missing group is created.
+        """Commit offsets for an application that reads without joining the consumer group. A missing group is created.
 
         `offsets` maps each (topic, partition) to the next offset to read. Offsets can only move forward; use `reset` to
         go back. The call is safe to repeat.
@@ -321,7 +321,7 @@ class Groups(ClientPart):
         dry_run: bool = False,
         timeout_ms: int = TIMEOUT_MS,
     ) -> tuple[OffsetReset, ...]:
-        """Reset the offsets of a group that has no members.
+        """Reset the offsets of a consumer group that has no members.
 
         `to` is "earliest", "latest", an offset, or a datetime with a time zone, which selects the first record appended
         at or after it. Alternatively, `shift` moves the committed offsets by that many records. An empty `partitions`
@@ -364,14 +364,16 @@ class Groups(ClientPart):
         )
 
     async def delete(self, group: str, *, timeout_ms: int = TIMEOUT_MS) -> None:
-        """Delete a group that has no members, together with its offsets. Raises GroupNotEmpty and UnknownGroup."""
+        """Delete a consumer group that has no members, together with its offsets. Raises GroupNotEmpty and
+        UnknownGroup.
+        """
         request = checked(groups_pb2.DeleteConsumerGroupRequest)(group=group)
         await self._forget(group, lambda node: node.groups.DeleteConsumerGroup, request, timeout_ms)
 
     async def delete_offsets(
         self, group: str, topic: str, partitions: Sequence[int] = (), *, timeout_ms: int = TIMEOUT_MS
     ) -> None:
-        """Delete a topic's offsets from a group that has no members. An empty `partitions` selects all.
+        """Delete a topic's offsets from a consumer group that has no members. An empty `partitions` selects all.
 
         Raises GroupNotEmpty and UnknownGroup.
         """

@@ -91,7 +91,7 @@ class Monitoring(ClientPart):
         return await self._explain(monitoring_pb2.ExplainRequest(group=group))
 
     async def explain_queue(self, topic: str, group: str) -> Explanation:
-        """Diagnose a queue group. Raises UnknownQueueGroup."""
+        """Diagnose a work queue (queue group). Raises UnknownQueueGroup."""
         subject = monitoring_pb2.QueueSubject(topic=topic, group=group)
         return await self._explain(monitoring_pb2.ExplainRequest(queue=subject))
 
@@ -112,7 +112,9 @@ class Monitoring(ClientPart):
         return Explanation(level, response.cause, tuple(response.evidence), steps)
 
     async def trace_record(self, topic: str, partition: int, offset: int) -> RecordTrace:
-        """Return a record's history in all groups. Raises UnknownTopic, UnknownPartition and OffsetOutOfRange."""
+        """Return a record's delivery history in all queues and consumer groups. Raises UnknownTopic, UnknownPartition
+        and OffsetOutOfRange.
+        """
         request = checked(monitoring_pb2.TraceRecordRequest)(topic=topic, partition=partition, offset=offset)
         response: monitoring_pb2.TraceRecordResponse = await self._read(
             lambda node: node.monitoring.TraceRecord, request, TIMEOUT_MS

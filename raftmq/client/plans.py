@@ -27,7 +27,8 @@ class Plans(ClientPart):
     """Previews changes as plans and applies them, as ``client.plans``."""
 
     async def make(self, /, **change: Any) -> Plan:
-        """Create a plan for one change, without changing anything.
+        """Preview one change, such as altering a topic, and return it as a plan that `apply` can run. Nothing is
+        changed.
 
         The keyword names the change as in the API's ``MakePlanRequest``, for example ``make(drop={"topic": "orders",
         "group": "mailer", "filter": {"reason": "TEMPLATE"}})``. Raises the error that the change itself would fail
@@ -39,7 +40,8 @@ class Plans(ClientPart):
         return Plan(plan.plan_id, plan.summary, tuple(plan.details), plan.loses_data, plan.expires_in.ToMilliseconds())
 
     async def apply(self, plan_id: str) -> str:
-        """Apply a plan, and return a sentence that describes the result. The call is safe to repeat.
+        """Apply a previewed change (a plan), and return a sentence that describes the result. The call is safe to
+        repeat.
 
         Raises PlanOutdated if the state has changed since the plan was made, and UnknownPlan.
         """

@@ -40,7 +40,7 @@ ROUTING_KEY = "raftmq-routing-key"
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
-    """Return the record with its routing key in a header for consumers, since nodes store records unchanged."""
+    """Return a copy of the record with the routing key added as a header, so that consumers can see it."""
     if not routing_key or not isinstance(record, NewRecord):  # `to_record` raises the error
         return record
     return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])
@@ -66,7 +66,9 @@ def raise_failure(published: Published) -> None:
 
 
 class _Attempts:
-    """Retries a request that the broker deduplicates by message id, even if an attempt may have been applied."""
+    """Retries a request even if an earlier attempt may have been applied, which is safe because the broker deduplicates
+    it by message id.
+    """
 
     def __init__(self, router: Router, timeout_ms: int) -> None:
         self._router = router
@@ -90,7 +92,7 @@ class _Attempts:
         return await self._router.to_any(select, request, timeout_ms=left_ms, judge=lambda _: False)
 
     def note(self, error: RaftmqError) -> None:
-        """Record a failed attempt, and set the outcome of `error` to the combined outcome of all attempts."""
+        """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
         if error.outcome is not Outcome.NOT_APPLIED:
             self.outcome = Outcome.UNKNOWN
         if error.outcome is not Outcome.APPLIED:

@@ -1,4 +1,6 @@
-"""Provides the queue worker. A message is leased to one worker at a time, and redelivered until it is acknowledged."""
+"""Provides the queue consumer (worker). A message is leased to one worker at a time, and redelivered until it is
+acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,8 @@ class WorkerSettings:
 
 
 class QueueWorker:
-    """Receives a queue group's messages. Create it with `Client.queue`, and use it in an ``async with`` block.
+    """Consumes messages from a work queue (queue group). Create it with `Client.queue`, and use it in an ``async with``
+    block.
 
         async with client.queue("orders", "billing") as worker:
             async for message in worker:
@@ -319,7 +322,7 @@ class QueueWorker:
     # -- for messages ------------------------------------------------------------------------------------------------
 
     def _settler(self, partition: int) -> Settler:
-        """Return the `Settler` of a partition, creating it on first use."""
+        """Return the object that sends a partition's acknowledgements and rejections, creating it on first use."""
         settler = self._settlers.get(partition)
         if settler is None:
             settler = self._settlers[partition] = Settler(
@@ -328,11 +331,13 @@ class QueueWorker:
         return settler
 
     def _forget(self, delivery: Delivery) -> None:
-        """Stop tracking a message that is settled, or that another process will settle."""
+        """Stop tracking a message that is acknowledged or rejected, or that was handed to another process."""
         self._leases.forget(delivery)
 
     def _abandoned(self, delivery: Delivery) -> None:
-        """Handle a message that the application dropped without settling it. Any thread may call this."""
+        """Handle a message whose object the application discarded without acknowledging or rejecting it. Any thread may
+        call this.
+        """
         if not self._is_closing:
             with contextlib.suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._abandon, delivery)
@@ -456,7 +461,9 @@ class QueueWorker:
         return messages[len(kept) :]
 
     def _schedule_idle_check(self) -> None:
-        """Release messages that the application does not ask for soon, so that other workers get them."""
+        """Set a timer that requeues prefetched messages if the application does not ask for them soon, so that other
+        consumers get them.
+        """
         due = self._demand.idle_at(self._lease_s)
         if self._idle is not None:
             if self._idle_due <= due:
@@ -495,7 +502,8 @@ class QueueWorker:
                 await asyncio.sleep(max(PAUSED_MS_MIN, paused.retry_after_ms) / 1000)
 
     async def _end(self, request: queue_pb2.ReceiveRequest) -> None:
-        """Clean up after a cancelled poll.
+        """After a Receive request was cancelled, recover any messages that it leased, so that they need not wait for
+        the lease to expire.
 
         Its response may be in flight with leased messages. Repeating the poll returns them immediately, and they are
         released.
@@ -553,7 +561,7 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Resign from a queue group with a single active consumer, so that the next worker takes over immediately.
+        """Give up the role of a queue's single active consumer, so that the next consumer takes over immediately.
 
         If this fails, the next worker takes over a few seconds later.
         """

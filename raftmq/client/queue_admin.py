@@ -1,5 +1,5 @@
-"""Provides ``client.queues``, which manages queue groups and dead letters, and receives and acknowledges messages
-without a worker.
+"""Provides ``client.queues``, which manages work queues (queue groups) and dead letters, and receives and acknowledges
+messages without a worker.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class QueueChanges(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class QueueGroupDescription:
-    """A queue group and its settings."""
+    """A work queue (queue group) and its settings."""
 
     topic: str
     group: str
@@ -128,7 +128,7 @@ class QueueCounts:
 
 @dataclass(frozen=True, slots=True)
 class PeekedMessage:
-    """A record and its state in a queue group. See `raftmq.v1.PeekedMessage`."""
+    """A record and its delivery state in a queue, such as ready or dead-lettered. See `raftmq.v1.PeekedMessage`."""
 
     partition: int
     offset: int
@@ -180,7 +180,7 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True)
 class ProcessedKey:
-    """A deduplication key that a queue group has recorded as processed."""
+    """An idempotency key that a queue consumer recorded when it acknowledged a message."""
 
     key: bytes
     partition: int
@@ -192,7 +192,8 @@ class ProcessedKey:
 
 @dataclass(frozen=True, slots=True)
 class ReceivedMessage:
-    """A message that is leased until it is settled by its `token` or its lease expires.
+    """A received message, which is hidden from other consumers until it is acknowledged or rejected by its `token`, or
+    its lease expires.
 
     The fields mean the same as in `QueueMessage`.
     """
@@ -211,7 +212,9 @@ class ReceivedMessage:
 
 @dataclass(frozen=True, slots=True)
 class SettledTokens:
-    """The result of settling several messages. Each message is identified by its position in the call."""
+    """The result of acknowledging or rejecting several messages. Each message is identified by its position in the
+    call.
+    """
 
     refused: dict[int, RaftmqError]
     """The errors of messages that were not settled: LeaseExpired, or the error of an unavailable partition."""
@@ -233,7 +236,7 @@ class MoveBackResult:
 
 
 class Queues(ClientPart):
-    """Manages queue groups and dead letters, as ``client.queues``.
+    """Manages work queues (queue groups) and dead letters, as ``client.queues``.
 
     Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
     """
@@ -250,7 +253,8 @@ class Queues(ClientPart):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> QueueGroupDescription:
-        """Create a queue group, or replace all of its settings. If `settings` is None, the defaults are used.
+        """Create a work queue (queue group), or replace all of its settings. If `settings` is None, the defaults are
+        used.
 
         Use `alter_group` to change individual settings. Raises InvalidArgument naming the field, UnknownTopic and
         UnexpectedVersion.
@@ -309,7 +313,9 @@ class Queues(ClientPart):
     async def describe_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[QueueGroupDescription, tuple[QueueCounts, ...]]:
-        """Return a group's settings, and its message counts by state for each partition. Raises UnknownQueueGroup."""
+        """Return a queue group's settings, and its message counts by state for each partition. Raises
+        UnknownQueueGroup.
+        """
         request = checked(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
         response = await self._read(lambda node: node.queue.DescribeGroup, request, timeout_ms)
         counts = sorted(map(_counts, response.partitions), key=lambda counted: counted.partition)
@@ -328,7 +334,8 @@ class Queues(ClientPart):
         max_messages: int = 100,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[tuple[PeekedMessage, ...], int | None]:
-        """Return a partition's messages in one state, starting at `offset`, and the offset to continue from.
+        """Return a partition's messages in one delivery state, such as dead-lettered, from `offset` on, and the offset
+        to continue from. The messages are not consumed.
 
         A page holds about 1 MiB at most, and may be empty even if more follow. The next offset is None after the last.
         """
@@ -351,7 +358,8 @@ class Queues(ClientPart):
         key_run_max: int = 1,
         worker: str = "",
     ) -> list[ReceivedMessage]:
-        """Lease up to `max_messages` (at most 10,000, and about 1 MiB) in one request, without a worker.
+        """Receive and lease up to `max_messages` (at most 10,000, and about 1 MiB) in one request, without a
+        `QueueWorker`.
 
         The messages come from the first partition that has any, plus those that are ready in the responding node's
         other partitions. Their leases are not extended automatically; see `settle` and `extend`.
@@ -423,7 +431,8 @@ class Queues(ClientPart):
         alone: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> SettledTokens:
-        """Extend leases by token to `lease_ms` from now, or by the group's lease time if that is None.
+        """Extend the leases (visibility timeouts) of messages to `lease_ms` from now, or by the queue's lease time if
+        that is None.
 
         This also extends the other messages that share these leases, unless `alone` is set. See `QueueMessage.extend`.
         """
@@ -534,7 +543,8 @@ class Queues(ClientPart):
         partitions: Sequence[int] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[ProcessedKey, ...]:
-        """Return those of `keys` (1 to 1,000) that the group has recorded as processed, in the same order.
+        """Return those of the idempotency `keys` (1 to 1,000) that were recorded with an acknowledgement in this queue,
+        in the same order.
 
         An empty `partitions` searches all. A key that is not found may have been evicted; see
         `QueueSettings.processed_keys_max`.
@@ -588,7 +598,8 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> dict[int, int]:
-        """Restart the group at an offset, at a time (with a time zone), or at the start or end of the log.
+        """Restart a queue group's delivery at an offset, at a time (with a time zone), or at the start or end of the
+        log.
 
         This applies to the given partitions, or to all if none are given. Leases end, and parked messages are
         forgotten. Returns the new start offset of each partition. See `redrive` for `topic_id`.

@@ -1,4 +1,4 @@
-"""Provides `QueueMessage`, a message that is leased to a worker."""
+"""Provides `QueueMessage`, a message that a queue consumer has received and must acknowledge."""
 
 from __future__ import annotations
 
@@ -58,7 +58,8 @@ class KeyOrder(Protocol):
 
 
 def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
-    """Decorate a method such as `ack` or `retry` so that a call is remembered even if it is never awaited.
+    """Decorate a method such as `ack` or `retry` so that the message remembers the call even if the caller forgets
+    ``await``.
 
     If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
     park would be acknowledged.
@@ -77,7 +78,8 @@ def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
 
 
 class QueueMessage:
-    """A message that is leased to this worker. Settle it once, with one of its methods or with ``async with``:
+    """A message that is leased to this queue consumer. Acknowledge or reject it once, with one of its methods or with
+    ``async with``:
 
         async with message:       # acknowledged at the end of the block; retried if the block raises
             await handle(message.value)
@@ -154,13 +156,13 @@ class QueueMessage:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
 
     def __del__(self) -> None:
-        """Notify the worker if the message is garbage-collected without being settled."""
+        """Notify the worker if the message is garbage-collected without being acknowledged or rejected."""
         if not getattr(self, "is_settled", True):
             self._worker._abandoned(self.delivery)
 
     @property
     def group(self) -> str:
-        """The group that the message was delivered to."""
+        """The name of the work queue (queue group) that the message was delivered to."""
         return self._worker.group
 
     @property
@@ -210,7 +212,7 @@ class QueueMessage:
 
     @_settlement
     async def retry(self, *, delay_ms: int | None = None, error: str = "") -> bool:
-        """Mark the message as failed, and redeliver it after `delay_ms`, or after the group's back-off if that is None.
+        """Mark the message as failed, and redeliver it after `delay_ms`, or after the queue's back-off if that is None.
 
         `error` describes the failure for operators, and its first 1,024 bytes are kept. Returns False if the message
         has failed too often and was parked or dropped, according to the group's settings.
@@ -220,14 +222,15 @@ class QueueMessage:
 
     @_settlement
     async def park(self, reason: str, *, error: str = "") -> None:
-        """Park the message as a dead letter. It is not delivered again until an operator redrives it.
+        """Dead-letter the message. It is not delivered again until an operator redrives it.
 
         `reason` is a short text to filter by, and its first 128 bytes are kept. `error` is the same as in `retry`.
         """
         await self._settle(SettleKind.PARK, reason=reason, error=error)
 
     async def extend(self, lease_ms: int | None = None, *, alone: bool = False) -> None:
-        """Extend the lease to `lease_ms` from now (100 ms to 12 h), or by the group's lease time if that is None.
+        """Extend the lease (visibility timeout) to `lease_ms` from now (100 ms to 12 h), or by the queue's lease time
+        if that is None.
 
         This extends all messages that share the lease, which are those from the same response.
 
@@ -293,7 +296,7 @@ class QueueMessage:
         return result
 
     def _closed(self) -> None:
-        """Mark an acknowledged or dead-lettered message as settled, and make the next message with its key
+        """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
         available.
         """
         run, self._key_run = self._key_run, None
@@ -302,13 +305,17 @@ class QueueMessage:
             run.go_on()
 
     def _leave_key(self) -> None:
-        """Release the later messages with the same key, because this one may be redelivered and must come first."""
+        """Requeue the prefetched messages that follow this one with the same key, because this one may be redelivered
+        and must come first.
+        """
         run, self._key_run = self._key_run, None
         if run is not None:
             run.end()
 
     def _failed(self, failure: BaseException) -> None:
-        """Handle a failed settlement. If it certainly was not applied, this worker still holds the message."""
+        """Handle an acknowledgement or rejection that failed. If it certainly was not applied, the message stays leased
+        to this consumer.
+        """
         if isinstance(failure, RaftmqError) and not _is_over(failure):
             self._settle_error = failure
         else:
@@ -319,14 +326,16 @@ class QueueMessage:
         self._requested, self._settle_error, self._is_in_transaction = None, None, True
 
     def _leave_transaction(self, error: BaseException) -> None:
-        """Detach the message from a transaction that `error` has aborted. This worker still holds the message."""
+        """Detach the message from a transaction that `error` has aborted. The message stays leased to this consumer."""
         self._is_in_transaction = False
         if not self.is_settled:
             text = f"the transaction was aborted: {type(error).__name__}: {error}"
             self._settle_error = error if isinstance(error, RaftmqError) else PreconditionFailed(text)
 
     def settled(self) -> None:
-        """Stop extending the lease, because the message is settled or another process will settle it by its token."""
+        """Stop extending the lease, because the message is acknowledged or rejected, or another process will do that
+        with its token.
+        """
         self._settle_error = None
         self._leave_key()
         if not self.is_settled:
@@ -353,7 +362,9 @@ class QueueMessage:
 
     @property
     def _needs_ack(self) -> bool:
-        """Whether the message still needs an acknowledgement: it is not settled, and no transaction will settle it."""
+        """Whether the message still needs an acknowledgement: it is neither acknowledged nor rejected, and not part of
+        a transaction.
+        """
         return not (self.is_settled or self._is_in_transaction)
 
     @property
@@ -362,7 +373,8 @@ class QueueMessage:
         return self._requested is not None or self._settle_error is not None
 
     async def _find_settle_error(self) -> RaftmqError | None:
-        """Return the error that rejected the requested settlement, or None if it succeeded or there was none.
+        """Return the error with which the application's call to `ack`, `retry` or a similar method failed, or None if
+        it succeeded or there was none.
 
         A settlement that was called but never awaited runs now.
         """
@@ -374,7 +386,8 @@ class QueueMessage:
         return None if self.is_settled else self._settle_error
 
     async def _hand_back(self, error: BaseException) -> bool:
-        """Return the message to the queue because processing raised `error`, unless it is already settled.
+        """Return the message to the queue because processing raised `error`, unless it is already acknowledged or
+        rejected.
 
         Returns False if it has failed too often; see `retry`. Processing also counts as failed if something that it
         awaited was cancelled. It does not count as failed if the handler itself was cancelled or the application is
@@ -429,7 +442,9 @@ async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
 
 
 def _is_over(error: BaseException) -> bool:
-    """Return whether a failed settlement may have ended the lease: it expired, or the request may have been applied."""
+    """Return whether the message may no longer be leased after its acknowledgement or rejection failed: the lease
+    expired, or the request may have been applied.
+    """
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 

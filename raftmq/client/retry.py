@@ -102,7 +102,7 @@ class OutcomeTracker:
         self.is_there = self.is_there or error.outcome is not Outcome.NOT_APPLIED
 
     def of(self, error: RaftmqError) -> RaftmqError:
-        """Return `error` with the combined outcome of all attempts, since an earlier attempt may have been applied."""
+        """Return `error`, updated to say whether any attempt so far may have been applied."""
         doubtful = self.is_there and error.outcome is Outcome.NOT_APPLIED
         return with_outcome(error, Outcome.UNKNOWN) if doubtful else error
 

@@ -291,7 +291,7 @@ class Changes(Generic[K, V]):
 
 
 class _Reader(Consumer):
-    """Reads a whole topic, and signals when the table has caught up to given offsets."""
+    """Reads a whole topic, and signals when the in-memory key-value view (`Table`) has caught up to given offsets."""
 
     def __init__(self, topic: str, router: Router, settings: FetchSettings) -> None:
         super().__init__(topic, router, settings, partitions=None, start="earliest", until=None)

@@ -85,7 +85,9 @@ class _SendSpan:
             raise
 
     def followed(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
-        """Tell this span when the broker's acknowledgement, the future `receipt`, completes. Return the same future."""
+        """Register the future of a record's acknowledgement with this span, which ends once all such futures complete.
+        Return the same future.
+        """
         receipt.add_done_callback(self._acknowledged)
         return receipt
 

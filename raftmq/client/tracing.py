@@ -74,7 +74,9 @@ class Tracing:
         return is_unset and not self.context.get_current()
 
     def _work(self) -> tuple[object, Headers] | None:
-        """Return the records that the application is processing and the trace headers for that processing, or None."""
+        """Return the records that the application is currently processing and the trace headers of their processing
+        span, or None.
+        """
         return cast("tuple[object, Headers] | None", self.context.get_value(self._working))
 
     # -- headers

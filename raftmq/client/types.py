@@ -37,7 +37,9 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
-    """Compute ``map(kind, *columns)`` for a NamedTuple in a third of the time, with no Python call per row."""
+    """Build instances of the NamedTuple `kind` from parallel `columns`, three times as fast as ``map(kind,
+    *columns)``.
+    """
     return cast("Iterator[Row]", map(tuple.__new__, repeat(kind), zip(*columns, strict=False)))
 
 

@@ -1,4 +1,4 @@
-"""``raftmq apply`` runs a plan that a command created with ``--dry-run``."""
+"""``raftmq apply`` applies a change that another command previewed and saved with ``--dry-run``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def apply(
     target: Target,
     plan: Annotated[str, typer.Argument(metavar="PLAN", help="Id of the plan to apply, as printed by --dry-run.")],
 ) -> None:
-    """Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date."""
+    """Apply exactly the change that --dry-run previewed as a plan. Nothing is changed if the plan is out of date."""
     async with target.client() as client:
         output.say(await client.plans.apply(plan))
 
@@ -36,7 +36,7 @@ async def offer(client: Client, **change: Any) -> None:
 
 
 def show_plan(plan: Plan) -> None:
-    """Print a plan, and how to apply it."""
+    """Print a previewed change (a plan), and the command that applies it."""
     for line in (f"plan {plan.id}: {plan.summary}", *(f"  {detail}" for detail in plan.details)):
         output.notice(output.printable(line))
     output.notice(

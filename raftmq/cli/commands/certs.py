@@ -46,7 +46,8 @@ def _authority(folder: CertificateDirectory) -> Authority:
 @app.command()
 @edge()
 def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
-    """Create a certificate authority (CA), certificates for the nodes and the administrator, and the access key seed.
+    """Create a certificate authority (CA), certificates for the nodes and the administrator, and the secret from which
+    SQS access keys are derived.
 
     Existing files are kept. The nodes use the certificates once the configuration file has a 'tls:' section.
     """

@@ -204,7 +204,7 @@ def run_failover(
         typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
     ] = None,
 ) -> None:
-    """Mirror a cluster over an 80 ms link, lose it, and check that the copy can take over."""
+    """Test mirror failover: mirror a cluster over an 80 ms link, kill it, and check that the copy can take over."""
 
     async def command() -> None:
         if missing := proxies.why_missing():
@@ -281,7 +281,9 @@ def _release(executable: Path | None, plan: Experiment) -> Path | None:
 
 
 def _drop_data(folder: Path, plan: Experiment) -> None:
-    """Delete the nodes' data directories after a PASS, and keep the history and the logs."""
+    """Delete the nodes' data directories after an experiment has passed, and keep the operation history and the
+    logs.
+    """
     for node in range(1, plan.cluster.nodes + 1):
         shutil.rmtree(folder / f"n{node}", ignore_errors=True)
 

@@ -29,7 +29,7 @@ Begin = Callable[[Cluster], Awaitable[OperationDescription]]
 
 @dataclass(frozen=True)
 class Mode:
-    """These options choose whether an operation is only validated, started, or awaited."""
+    """These options choose whether a cluster change, such as a node drain, is only validated, started, or awaited."""
 
     check: Annotated[
         bool,
@@ -84,7 +84,7 @@ async def add_node(
 
 @client_command
 async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Move all replicas and the controller vote off a node. This also works if the node is down.
+    """Move all replicas off a node, and remove it from the controller quorum. This also works if the node is down.
 
     A node's id covers all processes of its host. The id of an additional process drains only that process.
     """
@@ -124,7 +124,7 @@ async def move_replica(
 
 @client_command
 async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Rebuild the replicas of a node's processes after it lost its disk and was restarted with an empty one."""
+    """Rebuild a node's replicas after it lost its disk and was restarted with an empty one."""
     await _operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
 
 
@@ -172,7 +172,7 @@ async def operations(
     ] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """List cluster operations with their progress and results, or cancel a running one."""
+    """List cluster operations, such as node drains and replica moves, with their progress, or cancel a running one."""
     if action is not None and not operation_id:
         raise typer.BadParameter(
             "specify the id of the operation to cancel; 'raftmq cluster operations' lists the ids", param_hint="ID"
@@ -187,7 +187,9 @@ async def operations(
 
 
 async def _cancel(client: Client, operation_id: int) -> OperationDescription:
-    """Cancel an operation, and wait briefly for it to stop, because only then is its number of moves final."""
+    """Cancel a cluster operation, such as a node drain, and wait briefly for it to stop, because only then is the
+    number of moved replicas final.
+    """
     cancelled = await client.cluster.cancel_operation(operation_id)
     try:
         return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
@@ -231,7 +233,7 @@ def _show_plan(operation: OperationDescription) -> None:
 
 
 class _Progress:
-    """Prints what an operation waits for, each time that the reason or the number of moves left changes."""
+    """Prints what a cluster operation is waiting for, whenever that or the number of replicas left to move changes."""
 
     def __init__(self) -> None:
         self._printed: tuple[int, str] | None = None
@@ -265,7 +267,7 @@ def _row(operation: OperationDescription) -> tuple[object, ...]:
 
 @client_command
 def upgrade(target: Target, yes: YesOption = False) -> Work:
-    """Finalize an upgrade by raising the cluster version.
+    """Finalize a rolling upgrade by raising the cluster version, which enables the new release's features.
 
     The command shows what the version is waiting for and what the next one adds, then asks for confirmation. Until the
     version is raised, every node can be rolled back to its previous release. Afterwards, none can.

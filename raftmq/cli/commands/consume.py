@@ -161,7 +161,9 @@ async def consume(
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
-    """Schedule a notice for the case that the consumer has no partitions after 5 s, and return the consumer."""
+    """Schedule a notice that is printed if the consumer has no assigned partitions after 5 s, and return the
+    consumer.
+    """
 
     def notify() -> None:
         if not consumer.assignment:
@@ -176,7 +178,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 @asynccontextmanager
 async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
-    """Print the group's committed offsets if the output pipe is closed early.
+    """Print the consumer group's committed offsets if the output pipe is closed early.
 
     A reader such as `head` may consume more records than it shows, so the user needs to know where the group resumes.
     """

@@ -77,7 +77,7 @@ async def explain_queue(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Explain why messages are waiting in a queue group."""
+    """Explain why messages are waiting in a work queue (queue group)."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_queue(topic_of(topic, group), group))
 
 
@@ -106,7 +106,7 @@ async def explain_operation(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Explain what a cluster operation is waiting for."""
+    """Explain what a cluster operation, such as a node drain, is waiting for."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_operation(operation))
 
 

@@ -43,7 +43,7 @@ async def list_groups(target: Target, as_json: JsonOption = False) -> None:
 @app.command()
 @client_command
 async def describe(target: Target, group: GroupArgument, as_json: JsonOption = False) -> None:
-    """Show a group's members, assignments, committed offsets, and lag in records and in time."""
+    """Show a consumer group's members, assignments, committed offsets, and lag in records and in time."""
     async with target.look_up() as client:
         described = await client.groups.describe(group)
     output.show_result(asdict(described), _tables(described), as_json=as_json)
@@ -109,7 +109,7 @@ async def commit(
         str, typer.Option(metavar="TEXT", help="Text to store with the offsets, up to 4,096 bytes.")
     ] = "",
 ) -> None:
-    """Commit offsets on behalf of an application that is not a member of the group, or has exited.
+    """Commit offsets on behalf of an application that is not a member of the consumer group, or has exited.
 
     Offsets can only move forward; use 'reset' to go back. Active members keep reading from their own positions.
     """
@@ -164,7 +164,9 @@ async def reset(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the new offsets without changing them.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Reset the committed offsets of a group that has no members. Offsets are clamped to each partition's range."""
+    """Reset the committed offsets of a consumer group that has no members. Offsets are clamped to each partition's
+    range.
+    """
     if bool(to) == (shift is not None):
         raise typer.BadParameter("give either --to or --shift", param_hint="--to")
     if to:
@@ -212,7 +214,7 @@ def delete(
     ] = None,
     yes: YesOption = False,
 ) -> Work:
-    """Delete a group that has no members, with its committed offsets. With --topic, delete only that topic's offsets.
+    """Delete a consumer group that has no members, with its offsets. With --topic, delete only that topic's offsets.
 
     Asks for confirmation unless --yes is given.
     """

@@ -1,4 +1,6 @@
-"""``raftmq mirror``: copy topics from Kafka or from another raftmq cluster, and promote the copies."""
+"""``raftmq mirror``: copy topics from Kafka or from another raftmq cluster, and promote the copies to make them
+writable.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +118,9 @@ class SourceOptions:
 
 
 def _source_error(error: RaftmqError, addresses: str) -> CommandError:
-    """Describe a failed connection to a raftmq source. The usual hints would name the destination's options."""
+    """Build the error for a failed connection to the source raftmq cluster, with a hint that names the --source-*
+    options.
+    """
     if isinstance(error, Unauthenticated):
         action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"
     else:
@@ -188,7 +192,7 @@ async def run_mirror(
         ),
     ] = False,
 ) -> None:
-    """Copy topics into this cluster until they are promoted.
+    """Continuously copy topics into this cluster, until 'raftmq mirror promote' makes the copies writable.
 
     Every record keeps its offset, timestamp, key and headers. Topic settings, added partitions and the positions of
     consumer groups and queue groups are copied too. The copies are read-only until 'raftmq mirror promote'.

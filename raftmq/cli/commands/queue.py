@@ -1,4 +1,4 @@
-"""``raftmq queue`` manages queue groups, their messages and their dead letters."""
+"""``raftmq queue`` manages work queues (queue groups), their messages and their dead letters."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def create(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a queue: a queue group on a topic. A missing topic is created with the cluster's defaults.
+    """Create a work queue (queue group) on a topic. A missing topic is created with the cluster's defaults.
 
     The consumers of one group share the topic's messages, and each group receives every message.
     """
@@ -457,7 +457,7 @@ def purge(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Discard all messages of a queue group that are neither leased nor parked. The records stay in the topic.
+    """Discard all messages of a queue group that are neither in flight nor dead letters. The records stay in the topic.
 
     Asks for confirmation unless --yes is given.
     """
@@ -491,7 +491,7 @@ def seek(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Restart a queue group at a position. This ends its leases and discards its dead letters.
+    """Make a queue group deliver from a given offset or time. This ends its leases and discards its dead letters.
 
     Asks for confirmation unless --yes is given.
     """

@@ -1,4 +1,4 @@
-"""Implements the ``raftmq queue`` commands that receive, settle and inspect individual messages."""
+"""Implements the ``raftmq queue`` commands that receive, acknowledge, reject and inspect individual messages."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def receive(
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line, with all fields.")] = False,
 ) -> None:
-    """Receive messages, print one value per line, and acknowledge them. Use --then to settle them differently."""
+    """Receive messages, print one value per line, and acknowledge them unless --then selects another action."""
     partitions = None if partition is None else [partition]
     taken = 0
     async with (
@@ -152,7 +152,7 @@ async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
 
 @dataclass(frozen=True)
 class LeasedMessages:
-    """These arguments identify leased messages by their tokens."""
+    """These arguments identify received, unacknowledged messages by their tokens (receipt handles)."""
 
     name: TopicArgument
     group: GroupArgument
@@ -205,7 +205,9 @@ class LeasedMessages:
         self.check(settled)
 
     def check(self, settled: SettledTokens) -> None:
-        """Print the messages that the broker could not settle, and raise CommandError if there are any."""
+        """Print the messages that the broker refused to acknowledge, reject or extend, and raise CommandError if there
+        are any.
+        """
         for position, error in sorted(settled.refused.items()):
             output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
@@ -252,8 +254,9 @@ async def retry(
     ] = None,
     error: ErrorOption = "",
 ) -> None:
-    """Mark leased messages as failed. They are redelivered after a delay, and parked or dropped after the last
-    attempt."""
+    """Reject leased messages as failed. They are redelivered after a delay, and dead-lettered or dropped after the last
+    attempt.
+    """
     await held.settle(target, "retry", delay_ms=delay_ms, error=error)
 
 
@@ -269,7 +272,7 @@ async def park(
     ] = "",
     error: ErrorOption = "",
 ) -> None:
-    """Park leased messages as dead letters. See 'queue peek' and 'queue redrive'."""
+    """Dead-letter leased messages. 'queue peek' shows dead letters, and 'queue redrive' redelivers them."""
     await held.settle(target, "park", reason=reason, error=error)
 
 
@@ -295,7 +298,7 @@ async def extend(
         ),
     ] = False,
 ) -> None:
-    """Extend the leases of messages."""
+    """Extend the leases (visibility timeouts) of received messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
         raise typer.BadParameter(f"must be at least {LEASE_MS_MIN}ms without --alone", param_hint="--lease")
     known = held.decoded()
@@ -335,7 +338,9 @@ async def peek(
     offset: Annotated[int, typer.Option(min=0, help="Show messages starting at this offset.")] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the messages in one state without changing them. By default, it shows the dead letters."""
+    """Show a queue's messages in one state, such as ready or leased, without changing them. The default is dead
+    letters.
+    """
     name = topic_of(name, group)
     found: list[PeekedMessage] = []
     more: list[str] = []
@@ -489,7 +494,7 @@ key, so the message was acknowledged and nothing was published."""
 
 @dataclass(frozen=True)
 class CommandPipe:
-    """Runs the command of ``raftmq queue pipe`` for each message, and settles the message."""
+    """Runs the command of ``raftmq queue pipe`` for each message, and acknowledges or retries the message."""
 
     words: Sequence[str]
     """The command and its arguments."""
@@ -500,7 +505,8 @@ class CommandPipe:
     """The client that sends the command's output as the reply to a request. If it is None, the output is published."""
 
     async def to_its_end(self, message: QueueMessage) -> PipeResult:
-        """Run the external command for a message and settle the message, finishing even after Ctrl-C or SIGTERM.
+        """Run the external command for a message, then acknowledge or retry the message. This finishes even after
+        Ctrl-C or SIGTERM.
 
         The command keeps running after a cancellation. If its message were released then, another worker would do the
         same work at the same time, and the work would be done twice.
@@ -560,7 +566,7 @@ async def processed(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Look up the deduplication keys that a queue group has recorded as processed.
+    """Look up the idempotency keys that consumers of a queue group recorded when they acknowledged messages.
 
     Exits with code 1 if any key is unknown or has been forgotten.
     """

@@ -99,7 +99,7 @@ def no_column(key: str, names: Sequence[str], line: int | None = None) -> RowErr
 
 
 def _header_line(tables: _Tables, key: str, *, final: bool) -> int | None:
-    """Return the number of title lines above the header, which has the column `key`.
+    """Return the number of title lines above the CSV header, which is recognized by having a column named `key`.
 
     Returns None if more lines are needed, and raises RowError if there is no such column.
     """

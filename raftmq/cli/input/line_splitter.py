@@ -280,7 +280,9 @@ class Lines:
 
 
 def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
-    """Return whether the bytes after a byte order mark are a line of text, or None if no line has ended yet."""
+    """Return whether the bytes after a byte order mark decode as text instead of binary data, or None if the first line
+    is not complete yet.
+    """
     is_whole = True
     try:
         text = codecs.getincrementaldecoder(codec)().decode(head, final)

@@ -103,7 +103,8 @@ class Facade(Generic[Block]):
 
 
 def named(inner: Inner, name: str) -> Inner:
-    """Wrap `inner` so that Python's "never awaited" warning for its coroutines names the blocking call to use.
+    """Wrap an asynchronous API so that, if a caller forgets ``await``, Python's "never awaited" warning names the
+    blocking method to use instead.
 
     If a coroutine is never awaited, Python's warning shows only its name.
     """

@@ -1,4 +1,6 @@
-"""Provides tables for applications without an event loop. Any thread can look up keys without blocking."""
+"""Provides key-value views of topics (tables) for applications without an event loop. Any thread can look up keys
+without blocking.
+"""
 
 from __future__ import annotations
 

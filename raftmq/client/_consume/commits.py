@@ -1,4 +1,4 @@
-"""Tracks the read positions of a group's members, and commits offsets for both members and non-members."""
+"""Tracks how far a consumer group member has read, and commits offsets for both members and non-members."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class GroupSettings:
 
 @dataclass(slots=True)
 class Owned:
-    """The state of a partition that is assigned to this member."""
+    """The state of a partition that is assigned to this consumer group member."""
 
     key: Partition
     fetcher: PartitionFetcher
@@ -89,11 +89,13 @@ class Owned:
 
     @property
     def settled(self) -> int:
-        """The offset up to which this member has processed the partition, excluding records in an open transaction."""
+        """The offset up to which this consumer has processed the partition, excluding records in an open
+        transaction.
+        """
         return self.done if self.held is None else self.held
 
     def stays(self, wanted: int | None) -> bool:
-        """Return whether this member keeps reading the partition, as opposed to giving it up.
+        """Return whether this consumer keeps the partition, which means that it is neither being revoked nor lost.
 
         `wanted` is the topic id if the partition is currently assigned. Once a revocation has started, it is completed,
         and the partition is then started again.
@@ -101,8 +103,8 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """Return the consumer's position after it processes the next record: that record's offset plus one, or the end
-        offset of the batch if it is the batch's last record.
+        """Return the offset to resume from once the next fetched record is processed. After a batch's last record, this
+        is the batch's end offset.
         """
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
@@ -132,7 +134,7 @@ class Owned:
         return True
 
     def go_on_from(self, former: Owned) -> None:
-        """Skip the records that this group member had already processed when it was last assigned this partition."""
+        """Skip the records that this consumer had already processed when it was last assigned this partition."""
         self.former = former
         self.done = max(self.done, former.settled)
 
@@ -171,7 +173,8 @@ class Pauses:
 def expect_read(
     partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
 ) -> None:
-    """Check that this member may commit offsets for `partitions`. Raises StaleMember if one is not assigned to it.
+    """Check that this consumer group member may commit offsets for `partitions`. Raises StaleMember if one is not
+    assigned to it.
 
     This includes the partition of the current record (`hand`) if the member has lost and regained it since reading the
     record, because it may now belong to another topic of the same name. `topic_ids` has the topics that the offsets
@@ -330,7 +333,8 @@ class Commits:
         self._one = asyncio.Lock()
 
     async def fetch(self, partitions: Assignment) -> None:
-        """Fetch the group's committed offsets for `partitions` from the coordinator, and cache them in `committed`.
+        """Fetch the consumer group's committed offsets for `partitions` from the coordinator, and cache them in
+        `committed`.
 
         Raises the coordinator's error, such as UnknownMember.
         """
@@ -356,7 +360,7 @@ class Commits:
     async def commit(
         self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
     ) -> dict[Partition, RaftmqError]:
-        """Commit `offsets` for this group member, and return the error of each partition that was rejected.
+        """Commit `offsets` for this consumer group member, and return the error of each partition that was rejected.
 
         An offset is sent only if it is higher than the committed one, or is equal to it and carries metadata.
 
@@ -416,8 +420,8 @@ class Commits:
                 raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
     async def commit_afterwards(self, left: Collection[Owned]) -> None:
-        """Commit the processed offsets after this consumer has left its group. A partition is skipped if another
-        consumer has committed an offset for it since.
+        """Commit the processed offsets after this consumer has left its consumer group. A partition is skipped if
+        another consumer has committed an offset for it since.
 
         Raises GroupNotEmpty if the group has members, which may then process the records again.
         """
@@ -451,8 +455,8 @@ class Commits:
 
     @contextmanager
     def _reporting_eviction(self, member_id: str) -> Iterator[None]:
-        """Report this consumer's eviction from its group if a request in the block fails with an unknown or fenced
-        member id.
+        """Report this consumer's eviction from its consumer group if a request in the block fails with an unknown or
+        fenced member id.
         """
         try:
             yield
@@ -561,7 +565,7 @@ def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict
 
 
 def _goes_back(error: RaftmqError) -> bool:
-    """Return whether a commit was rejected because the group has already committed a higher offset."""
+    """Return whether a commit was rejected because the consumer group has already committed a higher offset."""
     return "committed_offset" in error.metadata
 
 

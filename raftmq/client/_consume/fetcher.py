@@ -250,7 +250,8 @@ class PartitionFetcher:
 
     @contextmanager
     def _wait_ms(self) -> Iterator[int]:
-        """Yield the long-poll time, in milliseconds, for the fetch request that is sent inside this ``with`` block.
+        """Yield the maximum time, in milliseconds, that the broker may wait for new records before it answers the next
+        fetch.
 
         New records end the wait immediately. An empty response is only a sign of life, yet it costs the node as much as
         a full one. So among a client's idle fetches for one topic at one node, one returns every few seconds and the
@@ -342,8 +343,9 @@ class PartitionFetcher:
         self._on_change()
 
     def _pass_over(self, offset: int) -> None:
-        """Skip to `offset` across a gap without readable records, such as a transaction marker or an aborted
-        transaction. Once the last record is processed, the gap counts as processed too."""
+        """Advance the fetch position to `offset`, past offsets that consumers never see, such as transaction markers
+        and aborted records. They count as processed once the record before them is.
+        """
         if offset <= self._fetch_offset:
             return
         self._fetch_offset = offset

@@ -38,7 +38,7 @@ ATTEMPT_TIMEOUT_MS = 10_000
 
 
 class CoordinatorCalls:
-    """Sends requests to a group's coordinator.
+    """Sends requests to a consumer group's coordinator.
 
     All requests of the groups API are idempotent and are retried, except for an offset reset by a relative amount.
     """
@@ -146,8 +146,9 @@ class MembershipOwner(Protocol):
 
 
 class Membership:
-    """Keeps a consumer in its group by sending heartbeats. Call ``start`` and ``leave`` once each, on one event
-    loop."""
+    """Keeps a consumer in its consumer group by sending heartbeats. Call ``start`` and ``leave`` once each, on one
+    event loop.
+    """
 
     def __init__(self, calls: CoordinatorCalls, settings: MemberSettings, owner: MembershipOwner) -> None:
         self.new_id: Callable[[], str] = lambda: uuid.uuid4().hex
@@ -181,11 +182,13 @@ class Membership:
 
     @property
     def is_valid(self) -> bool:
-        """Whether the session is certainly still valid, so that no other member has the assigned partitions."""
+        """Whether the consumer group session is certainly still valid, so that no other member has the assigned
+        partitions.
+        """
         return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
 
     async def valid(self) -> None:
-        """Wait until the group session is valid or the membership has ended."""
+        """Wait until the consumer group session is valid or the membership has ended."""
         while not self.is_valid and not self._has_ended:
             self._renewed.clear()
             await self._renewed.wait()
@@ -327,7 +330,8 @@ class Membership:
         return max(0.0, self._valid_until - asyncio.get_running_loop().time())
 
     def _late_s(self, planned_s: float | None) -> float:
-        """Return the age of the current heartbeat in seconds if a blocked event loop made it overdue, and 0 otherwise.
+        """Return how many seconds ago the current heartbeat was sent if a blocked event loop made it overdue, and 0
+        otherwise.
 
         `planned_s` is the longest wait that was planned for the heartbeat.
         """
@@ -388,7 +392,9 @@ class Membership:
             self._forget()
 
     def _rejoin(self) -> None:
-        """Rejoin the group under a new member id, and forget the old assignment, which other members may own by now."""
+        """Rejoin the consumer group under a new member id, and forget the old assignment, which other members may own
+        by now.
+        """
         self.member_id, self.epoch, self._is_doubtful = self.new_id(), 0, False
         self._forget()
 

@@ -1,4 +1,4 @@
-"""Tracks the records that a group member consumes while a transaction is open.
+"""Tracks the records that a consumer group member consumes while a transaction is open.
 
 They count as processed when the transaction commits, and are redelivered otherwise. Until then, the member does not
 auto-commit them, and keeps their partitions for as long as a rebalance can wait.
@@ -20,8 +20,8 @@ class TransactionReads:
         self._read: list[Owned] = []
 
     def add(self, owned: Owned, after: int) -> None:
-        """Record that the application has received the records of the partition `owned` up to, but excluding,
-        `after`.
+        """Record that the application has consumed a partition (`owned`) up to the offset `after`, exclusive, in this
+        transaction.
         """
         if owned.held is None:
             owned.held = owned.done
@@ -42,7 +42,8 @@ class TransactionReads:
 
     def end(self, *, is_committed: bool) -> None:
         """End the transaction. If it was aborted or its outcome is unknown, the member restarts its partitions from the
-        group's committed offsets."""
+        consumer group's committed offsets.
+        """
         for owned in self._read:
             assert owned.held is not None
             if not is_committed:

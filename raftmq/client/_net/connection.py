@@ -307,7 +307,7 @@ class NodeChannel:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: Load | None = None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request as `call` would, but on the stream that all producers of this channel share."""
+        """Send a Produce request without retries, on the gRPC stream that all producers of this channel share."""
 
         def start(left_ms: int, more_ms: int) -> Awaitable[broker_pb2.ProduceResponse]:
             return self._stream.produce(request, timeout_ms=left_ms, more_ms=more_ms)

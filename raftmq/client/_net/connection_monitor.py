@@ -147,7 +147,7 @@ class Link:
         self._probe_task: asyncio.Task[None] | None = None
 
     def on(self, method: Any) -> Any:
-        """Bind `method`, a `Method`, to this connection."""
+        """Return a callable that invokes the gRPC method `method` over this connection."""
         found = self._methods.get(method)
         if found is None:
             make = getattr(self.channel, method.kind)
@@ -155,7 +155,9 @@ class Link:
         return found
 
     def begin(self, probe_after_s: float | None = None) -> None:
-        """Register a call. After `probe_after_s` without a response (`QUIET_S` if None), a health check is sent."""
+        """Record the start of a gRPC call. If the node does not respond for `probe_after_s` seconds (by default
+        `QUIET_S`), a health check is sent.
+        """
         loop = asyncio.get_running_loop()
         self.calls += 1
         if not self._is_awaited:

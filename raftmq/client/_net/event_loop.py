@@ -124,8 +124,8 @@ Result = TypeVar("Result")
 
 
 def is_cancelled() -> bool:
-    """Return whether the current task is being cancelled. If it is not, a CancelledError comes from a call on a closed
-    gRPC channel.
+    """Return whether the current task is being cancelled. This distinguishes a real cancellation from the
+    CancelledError that gRPC raises for a call on a closed channel.
     """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

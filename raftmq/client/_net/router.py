@@ -343,8 +343,8 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Send a Produce request to the partition leader once, in a unary call or, if `stream` is set, on the shared
-        stream. Stale metadata is refreshed as in `to_partition`.
+        """Send a Produce request to the partition leader without retries, as a unary call or, if `stream` is set, on
+        the shared stream. An error that indicates stale metadata triggers a refresh.
         """
         topic, partition = request.topic, request.partition
         if not stream:
@@ -447,7 +447,9 @@ class Router:
         return next((channel for channel in channels if not channel.avoided), None)
 
     def channel_for(self, topic: str, partition: int) -> NodeChannel:
-        """Return the channel to a partition's leader, or to another node if the leader is unknown or avoided."""
+        """Return the channel to a partition's leader, or to another node if the leader is unknown or has failed
+        recently.
+        """
         leader = self.metadata.image.leader(topic, partition).node_id
         others = self.metadata.channels
         if leader is None or leader not in self.metadata.image.nodes:

@@ -1,4 +1,6 @@
-"""Holds a producer's records until they are acknowledged, in batches whose total size is limited by a budget."""
+"""Holds a producer's records until they are acknowledged, in batches whose total size is limited by the producer's
+buffer size.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ _CERTAINTY = {Outcome.NOT_APPLIED: 0, Outcome.UNKNOWN: 1, Outcome.APPLIED: 2}
 
 
 class Identity(NamedTuple):
-    """The producer id and epoch under which batches are numbered. A non-idempotent producer has id 0."""
+    """The producer id and epoch to which a batch's sequence number belongs. A non-idempotent producer has id 0."""
 
     producer_id: int
     epoch: int
@@ -121,7 +123,7 @@ class ProducerBatch:
     def add_promised(
         self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
     ) -> asyncio.Future[RecordReceipt]:
-        """Add one encoded record to the batch, and return a future for its receipt.
+        """Add one encoded record to the batch, and return a future for its acknowledgement.
 
         Either all records of a batch have a future, or none has.
         """
@@ -139,7 +141,7 @@ class ProducerBatch:
         return future
 
     def add_plain(self, value: bytes, key: bytes | None, size: int) -> asyncio.Future[RecordReceipt]:
-        """Add a record that has only a value and an optional key, and return a future for its receipt."""
+        """Add a record that has only a value and an optional key, and return a future for its acknowledgement."""
         self._values.append(value)
         self._keys.append(key)
         self._last_timestamp_ms = 0
@@ -225,7 +227,9 @@ class ProducerBatch:
         return part
 
     def note(self, outcome: Outcome) -> None:
-        """Record the outcome of a failed attempt. A later NOT_APPLIED never replaces an earlier UNKNOWN or APPLIED."""
+        """Record whether a failed send may have appended the batch. Once it may have (UNKNOWN or APPLIED), a later
+        attempt cannot reset that to NOT_APPLIED.
+        """
         if _CERTAINTY[outcome] > _CERTAINTY[self.outcome]:
             self.outcome = outcome
 
@@ -248,7 +252,9 @@ class ProducerBatch:
         self._finish()
 
     def mark_errors_retrieved(self) -> None:
-        """Mark the receipts' errors as retrieved, so that asyncio does not log them. They are reported elsewhere."""
+        """Mark the errors of the batch's futures as retrieved, so that asyncio does not log them. They are reported
+        elsewhere.
+        """
         for future in self._futures:
             if not future.cancelled():
                 future.exception()

@@ -61,7 +61,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 
 class Identities(Protocol):
-    """Supplies a producer's senders with the producer id and epoch under which they number batches."""
+    """Supplies a producer's senders with the producer id and epoch to which their sequence numbers belong."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return a producer id and epoch to replace `stale`, which this sender has used so far."""
@@ -212,7 +212,8 @@ class PartitionSender:
     def append_plain(
         self, value: bytes, key: bytes | None, size: int, budget: BufferBudget
     ) -> asyncio.Future[RecordReceipt] | None:
-        """Add a record that has only a value and an optional key, and take its `size` from `budget`.
+        """Add a record that has only a value and an optional key, and reserve `size` bytes of the producer's buffer for
+        it.
 
         Returns None if the budget is exhausted, or no open batch has capacity for this record and another.
         """
@@ -619,7 +620,7 @@ class PartitionSender:
             batch.succeed(protobuf_conversion.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
-        """Adjust the limit on in-flight batches to the latency of the last attempt, which took `seconds`.
+        """Adapt the limit on in-flight batches to the connection's speed, given that the last request took `seconds`.
 
         Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
         resent if the connection broke.

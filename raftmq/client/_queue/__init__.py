@@ -1,1 +1,3 @@
-"""This private package implements prefetching, leases, acknowledgements and message handlers for queue workers."""
+"""This private package implements prefetching, leases, acknowledgements and message handlers for queue consumers
+(workers).
+"""

@@ -1,4 +1,5 @@
-"""Settles (acknowledges, releases, retries or parks) queue messages, with one request per batch and partition.
+"""Acknowledges, releases, retries or dead-letters queue messages, with one request per batch and partition. "Settle" in
+this package means any of these four.
 
 Settling a token again in the same way returns the same response. So every failed request is retried for as long as its
 error is retriable.
@@ -37,7 +38,7 @@ ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
 
 
 class SettleKind(Enum):
-    """The ways in which a worker can settle a message."""
+    """The ways in which a queue consumer can finish with a message: acknowledge, release, retry or dead-letter it."""
 
     ACK = "ack"
     RELEASE = "release"
@@ -47,7 +48,7 @@ class SettleKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SettleResult:
-    """The result of settling a message."""
+    """The result of acknowledging or rejecting a message."""
 
     already_processed: bool = False
     is_at_end: bool = False
@@ -69,7 +70,7 @@ class AckReceipt:
 
 
 class SettleOptions(NamedTuple):
-    """Describes how a message is settled. Messages with equal options share a request."""
+    """Describes how a message is acknowledged or rejected. Messages with equal options share a request."""
 
     kind: SettleKind
     delay_ms: int | None = None
@@ -84,7 +85,9 @@ _UNDELIVERED = SettleOptions(SettleKind.RELEASE, undelivered=True)
 
 
 class SettleCallback(Protocol):
-    """Receives the result of settling a message. It is a future, or a callback object with the same methods."""
+    """Receives the result of acknowledging or rejecting a message. It is a future, or a callback object with the same
+    methods.
+    """
 
     def done(self) -> bool: ...
     def set_result(self, result: SettleResult, /) -> None: ...
@@ -96,7 +99,7 @@ Results = Mapping[int, SettleResult | BaseException]
 
 
 class PendingSettle(NamedTuple):
-    """One or more messages that are waiting to be settled in the same request."""
+    """One or more messages that are waiting to be acknowledged or rejected in the same request."""
 
     options: SettleOptions
     tokens: Sequence[bytes]
@@ -146,7 +149,9 @@ def _complete(callbacks: Sequence[SettleCallback], results: Results) -> None:
 
 
 class Settler:
-    """Settles the messages of one partition and group. A failed request is retried for up to ``timeout_ms``."""
+    """Sends the acknowledgements and rejections for one partition of a queue. A failed request is retried for up to
+    ``timeout_ms``.
+    """
 
     def __init__(self, router: Router, topic: str, group: str, partition: int, timeout_ms: int) -> None:
         self._router = router
@@ -168,8 +173,9 @@ class Settler:
     def settle(
         self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
     ) -> asyncio.Future[SettleResult]:
-        """Settle one message. The future raises LeaseExpired, InvalidArgument, or the last error if no node
-        answered."""
+        """Acknowledge or reject one message. The future raises LeaseExpired, InvalidArgument, or the last error if no
+        node answered.
+        """
         options = SettleOptions(kind, delay_ms, reason, error)
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
         self._pending.append(PendingSettle(options, (token,), partial(_complete, (callback,)), processed_key))
@@ -177,7 +183,7 @@ class Settler:
         return callback
 
     def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
-        """Return a prefetched message that the application never received to the queue, without counting a delivery.
+        """Requeue a prefetched message that the application never received, without increasing its delivery count.
 
         The future raises the same errors as that of `settle`.
         """
@@ -306,7 +312,9 @@ class Settler:
             self.not_acked(messages)
 
     def not_acked(self, messages: Sequence[PendingSettle]) -> None:
-        """Requeue the acknowledgements of a failed poll, to be sent in a request of their own."""
+        """Requeue the acknowledgements that were piggybacked on a failed Receive request, to be sent in a request of
+        their own.
+        """
         self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
         self._end_poll_wait()
 
@@ -319,7 +327,7 @@ class Settler:
             self._wake()
 
     async def drained(self) -> None:
-        """Wait until every pending settlement has succeeded or failed."""
+        """Wait until every pending acknowledgement and rejection has succeeded or failed."""
         self._end_poll_wait()
         while self._pending or self._calls:
             if self._calls:
@@ -328,7 +336,7 @@ class Settler:
                 await asyncio.sleep(0)
 
     def _wake(self) -> None:
-        """Schedule the pending acknowledgements and other settlements to be sent two event loop iterations from now.
+        """Schedule the pending acknowledgements and rejections to be sent two event loop iterations from now.
 
         The delay lets a Receive request in the next iteration carry them instead.
         """
@@ -353,7 +361,7 @@ class Settler:
             call.add_done_callback(self._done)
 
     def _remove(self, taken: Sequence[PendingSettle]) -> None:
-        """Remove the messages that a request has taken from the pending list."""
+        """Remove acknowledgements and rejections from the pending list, because a request now carries them."""
         self._batch = None
         if len(taken) == len(self._pending):
             self._pending = []
@@ -409,7 +417,7 @@ class Settler:
 
 
 def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
-    """Report the results of `messages`, which `response` lists by the position of their tokens in the request."""
+    """Pass the broker's result for each acknowledged or rejected message to that message's callback."""
     refused = {failure.position: failure.error for failure in response.failures}
     known = set(getattr(response, "already_processed", ()))
     ended = set(getattr(response, "at_end", ()))
@@ -426,7 +434,7 @@ def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool
 
 
 def _rejection(error: Any, doubtful: bool) -> RaftmqError:
-    """Convert the broker's refusal to settle a message to an exception.
+    """Convert the error with which the broker refused an acknowledgement or rejection to an exception.
 
     The outcome is UNKNOWN if `doubtful` is set, because an earlier attempt may have ended the lease.
     """
@@ -437,7 +445,9 @@ def _rejection(error: Any, doubtful: bool) -> RaftmqError:
 def settle_request(
     topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
 ) -> tuple[Callable[[NodeChannel], Any], Any]:
-    """Return the gRPC method and the request that settle these tokens. Raises InvalidArgument for invalid values."""
+    """Return the gRPC method and the request that acknowledge or reject the messages with these tokens. Raises
+    InvalidArgument for invalid values.
+    """
     match options.kind:
         case SettleKind.ACK:
             keys = processed_keys if any(processed_keys) else ()

@@ -32,7 +32,7 @@ OnAcknowledged = Callable[[Sequence[QueueMessage], Results], None]
 
 
 class MessageSource(Protocol):
-    """The operations that `MessageHandler` needs from a worker."""
+    """The operations that `MessageHandler` needs from a queue consumer (`QueueWorker`)."""
 
     changed: asyncio.Event
     """Set when `take` may have a message, and when `is_over` may have changed."""
@@ -201,7 +201,7 @@ class MessageHandler:
             self._acks_done.set()
 
     def _free(self, slots: int) -> None:
-        """Free handler slots, and ask the worker for as many messages."""
+        """Mark `slots` handler tasks as free, and ask the queue consumer for that many more messages."""
         self._working -= slots
         self._source.asks(slots)
         self._source.changed.set()

@@ -1,4 +1,4 @@
-"""Keeps messages with the same key in order when a worker leases several of them at once.
+"""Keeps messages with the same key in order when a queue consumer receives several of them at once.
 
     acknowledged | acknowledgement in flight | ... held back | being processed | waiting
     ------------------------------------------ offsets ---------------------------------->
@@ -33,7 +33,7 @@ KEY_RUN_MAX = 1_000
 
 
 class KeyRunOwner(Protocol):
-    """The operations that a `KeyRun` needs from its worker."""
+    """The methods of a queue consumer that `KeyRun` needs in order to deliver messages with the same key in order."""
 
     _runs: dict[KeyRun, None]
 
@@ -99,8 +99,8 @@ class KeyRun:
             self._worker._release(back)
 
     def _check_slow(self) -> None:
-        """Release the waiting messages of this key if the current one is slow to process. They take prefetch capacity
-        from other keys, and keep the shared lease from expiring.
+        """Requeue the prefetched messages with this key if the current one is slow to process. Otherwise they would use
+        up prefetch capacity that other keys need, and keep their shared lease from expiring.
         """
         loop, taken = asyncio.get_running_loop(), self._current.taken
         due = IDLE_S + (loop.time() if taken is None else taken)
@@ -158,8 +158,8 @@ class KeyRun:
 
 
 class _RunCallback:
-    """A settlement callback that also notifies the message's `KeyRun`, so that later messages with its key can
-    proceed.
+    """A callback for the result of an acknowledgement or rejection. It also notifies the message's `KeyRun`, so that
+    later messages with its key can proceed.
     """
 
     __slots__ = ("_callback", "_goes_on", "_run")

@@ -1,4 +1,4 @@
-"""Extends a worker's leases until their messages are settled.
+"""Extends the leases (visibility timeouts) of a queue consumer's messages until they are acknowledged or rejected.
 
     granted ──a third of its length──> extended ──> extended ──> ...     while one of its messages is not settled
                                            └ one call for all leases of a partition
@@ -32,7 +32,7 @@ LONG_LEASES = 10
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """The lease that all messages from one Receive response share."""
+    """The lease (visibility timeout) that all messages from one Receive response share."""
 
     length_ms: int
     since: float
@@ -77,7 +77,7 @@ class Delivery:
 
 
 class Leases:
-    """Tracks and extends the leases of one worker.
+    """Tracks and extends the leases (visibility timeouts) of one queue consumer's messages.
 
     ``freed`` is called with the number of messages that no longer count against the prefetch limit. If the application
     sets ``lease_ms``, it limits the processing time, and only the leases of prefetched messages are extended. If it is
@@ -105,7 +105,7 @@ class Leases:
         self._is_closed = False
 
     def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
-        """Start extending `lease`, which these messages share, automatically."""
+        """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
         self._held.update(dict.fromkeys(deliveries))
         self._schedule(lease.due)
 
@@ -117,7 +117,9 @@ class Leases:
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
     def free_capacity(self, deliveries: Iterable[Delivery]) -> None:
-        """Stop counting these messages against the prefetch limit. Their leases are extended until they are settled."""
+        """Stop counting these messages against the prefetch limit. Their leases are extended until they are
+        acknowledged or rejected.
+        """
         held, count = self._held, 0
         for delivery in deliveries:
             if delivery.uses_capacity and delivery in held:
@@ -127,8 +129,8 @@ class Leases:
             self._freed(count)
 
     def forget(self, *deliveries: Delivery) -> None:
-        """Stop tracking these messages and extending their leases, because they are settled or handed to another
-        process.
+        """Stop tracking these messages and extending their leases, because they are acknowledged, rejected or handed to
+        another process.
         """
         self.free_capacity(deliveries)
         remove = self._held.pop
@@ -136,7 +138,7 @@ class Leases:
             remove(delivery, None)
 
     def abandon(self, delivery: Delivery) -> bool:
-        """Handle a message that the application dropped without settling it.
+        """Handle a message whose object the application discarded without acknowledging or rejecting it.
 
         It is released after one lease period, because otherwise this worker would get it again immediately. Returns
         False if it was settled, or the application has set when its lease ends.
@@ -153,7 +155,7 @@ class Leases:
         return True
 
     async def close(self) -> None:
-        """Stop extending leases: messages that are not settled are delivered again when their leases have run out."""
+        """Stop extending leases. Unacknowledged messages are redelivered when their leases expire."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -221,7 +223,9 @@ class Leases:
         return True
 
     def _release(self, delivery: Delivery) -> None:
-        """Release an abandoned message. If the request fails, the lease simply expires."""
+        """Requeue a message that the application discarded without acknowledging it. If the request fails, the lease
+        simply expires.
+        """
         del self._abandoned[delivery]
         result = self._settler(delivery.partition).settle(delivery.token, SettleKind.RELEASE, None, "", "", b"")
         self._releases.add(result)

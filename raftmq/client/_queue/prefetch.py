@@ -1,4 +1,4 @@
-"""Decides how many messages a worker prefetches.
+"""Decides how many messages a queue consumer prefetches.
 
 Prefetching saves a round trip if the application is fast, but keeps messages from idle workers if it is slow. So the
 number adapts to the application's processing time per message.
@@ -86,7 +86,9 @@ class Demand:
         return self._ahead > 0 and not self._is_idle
 
     def ask(self, now: float, tasks: int = 1) -> None:
-        """Record that this many application tasks each ask for a message."""
+        """Record that `tasks` application tasks each want a message, and adapt the prefetch limit to their processing
+        speed.
+        """
         if self._adapts and not self._may_ask:
             took_s = now - self._given
             self._work_s += (took_s - self._work_s) * (1 - (1 - WEIGHT) ** tasks if self._work_s else 1)

@@ -1,4 +1,4 @@
-"""Connects a benchmark and its load processes to the cluster, using the environment like any other client."""
+"""Connects a benchmark and its load generator processes to the cluster, with credentials from environment variables."""
 
 from __future__ import annotations
 

@@ -107,7 +107,9 @@ class Setup:
 
 
 def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
-    """Measure the machine's baseline, run `benchmark` and print its result. Exits with code 1 if a check fails."""
+    """Measure the machine's raw gRPC and disk performance, run `benchmark` and print its result. Exits with code 1 if a
+    check fails.
+    """
 
     async def command() -> None:
         with output.notices.status("measuring the baseline (raw gRPC and disk)"):

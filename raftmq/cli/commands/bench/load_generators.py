@@ -32,7 +32,7 @@ BUFFER_BYTES = 256 * 1024 * 1024
 
 @dataclass(slots=True)
 class ProduceResults:
-    """The results of a producer load. Times are in seconds of CLOCK_MONOTONIC."""
+    """The results of a benchmark's producer workload. Times are in seconds of CLOCK_MONOTONIC."""
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
@@ -87,7 +87,9 @@ class Setting:
         )
 
     def loads(self, addresses: str, topic: TopicDescription) -> list[ProduceLoad]:
-        """Return one load per producer. Partitions are distributed round-robin, and shared if there are too few."""
+        """Return one benchmark workload per producer. Partitions are distributed round-robin, and shared if there are
+        too few.
+        """
         numbers = [partition.partition for partition in topic.partitions]
         return [
             ProduceLoad(
@@ -129,7 +131,7 @@ class ProduceLoad:
 
 
 def together(outcomes: Sequence[ProduceResults]) -> ProduceResults:
-    """Merge the results of all producers, starting when the first one began."""
+    """Merge the results of all producers into one, with the start time of the earliest producer."""
     return ProduceResults(
         began=min(outcome.began for outcome in outcomes),
         samples=[sample for outcome in outcomes for sample in outcome.samples],
@@ -165,7 +167,7 @@ class _Feeder:
         await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
 
     def _take(self, wanted: int) -> int:
-        """Return how many records may be sent now, or 0 once the load has ended."""
+        """Return how many records may be sent now, or 0 once the workload's duration or record count is used up."""
         if self._signals.ending.is_set():
             return 0
         if self._left is None:
@@ -236,7 +238,7 @@ class _Feeder:
 
 @dataclass(slots=True)
 class ConsumeResults:
-    """The results of a consumer load."""
+    """The results of a benchmark's consumer workload."""
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)

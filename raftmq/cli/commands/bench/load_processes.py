@@ -48,7 +48,7 @@ class Signals:
         """The payload of the stop signal."""
 
     async def started(self) -> None:
-        """Report that this load is ready, and wait for the signal that starts all loads."""
+        """Report that this load generator is ready, and wait for the signal that starts all of them."""
         self._connection.send((_Signal.READY, None))
         await self._begun.wait()
 
@@ -73,7 +73,9 @@ class Load(Protocol[Outcome]):
 
 
 class _Signal(Enum):
-    """The types of message between the main process and a worker. Each carries a payload, a result or None."""
+    """The types of message between the main process and a load generator process. Each carries a payload, a result or
+    None.
+    """
 
     READY = auto()
     BEGIN = auto()
@@ -98,21 +100,25 @@ class Worker(Generic[OutcomeT]):
         return self._process.pid
 
     async def ready(self) -> None:
-        """Wait until the worker is ready to start. Raises CommandError if its load failed or its process died."""
+        """Wait until the load generator is ready to start. Raises CommandError if its workload failed or its process
+        died.
+        """
         await self._hear(_Signal.READY)
 
     def begin(self) -> None:
         self._connection.send((_Signal.BEGIN, None))
 
     def end(self, payload: object = None) -> None:
-        """Signal a load without a fixed end to stop. This does nothing if it has already ended."""
+        """Tell a workload that has no fixed duration to stop. This does nothing if it has already ended."""
         try:
             self._connection.send((_Signal.END, payload))
         except OSError:
             return  # `outcome` reports the result
 
     async def outcome(self) -> OutcomeT:
-        """Wait for the load's result. Raises CommandError if the load raised an exception or the process died."""
+        """Wait for the workload's result. Raises CommandError if the workload raised an exception or the process
+        died.
+        """
         outcome: OutcomeT = await self._hear(_Signal.DONE)
         return outcome
 
@@ -122,7 +128,7 @@ class Worker(Generic[OutcomeT]):
             raise CommandError(f"a load generator process exited with status {self._process.exitcode}")
 
     async def close(self) -> None:
-        """Stop the worker process, even if its load is still running."""
+        """Stop the load generator process, even if its workload is still running."""
         self._connection.close()
         if self._process.is_alive():
             self._process.terminate()
@@ -145,7 +151,7 @@ class Worker(Generic[OutcomeT]):
 
 @asynccontextmanager
 async def working(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
-    """Start one process per load, and wait until all are ready. They are stopped when the block ends."""
+    """Start one process per benchmark workload, and wait until all are ready. They are stopped when the block ends."""
     workers = tuple(Worker(load) for load in loads)
     try:
         for worker in workers:
@@ -157,7 +163,7 @@ async def working(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker
 
 
 async def run_all(workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
-    """Start all loads at the same time, and wait for their results."""
+    """Start all benchmark workloads at the same time, and wait for their results."""
     for worker in workers:
         worker.begin()
     return [await worker.outcome() for worker in workers]

@@ -34,7 +34,7 @@ def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day:
 
 
 def summary_row(name: str, result: Result) -> tuple[str, ...]:
-    """Return a result's summary row, with its first figure and its first latency, if any."""
+    """Return a benchmark's row in the summary table, with its first measured value and its first latency, if any."""
     spread = result.latencies[0].percentiles if result.latencies else None
     times = "" if spread is None else f"{milliseconds(spread.p50)} / {milliseconds(spread.p99)}"
     return (name, f"{result.figures[0].name} {result.figures[0]}", times)

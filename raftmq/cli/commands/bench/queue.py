@@ -294,7 +294,7 @@ def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed:
 async def _receive_load(
     cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
 ) -> ReceiveLoad:
-    """Create a queue group, and return a benchmark workload whose workers receive its messages."""
+    """Create a queue, and return a benchmark workload whose consumers receive its messages."""
     await cluster.client.queues.set_group(topic.name, group)
     batch = HOLD_BATCH if group == HOLD else setting.batch
     return ReceiveLoad(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
@@ -430,7 +430,9 @@ class CommitLatencies:
 
 @frozen
 class CommitLoad:
-    """A load that alternates between producing a record and committing an offset, so both see the same conditions."""
+    """A benchmark workload that alternates between producing a record and committing an offset, so both see the same
+    conditions.
+    """
 
     topic: str
     group: str
@@ -441,7 +443,7 @@ class CommitLoad:
     seconds: float
 
     async def run(self, signals: Signals) -> CommitLatencies:
-        """Run the load. Raises AioRpcError."""
+        """Run the benchmark workload. Raises AioRpcError."""
         outcome = CommitLatencies()
         request = broker_pb2.ProduceRequest(
             topic=self.topic,

@@ -29,7 +29,7 @@ class Check(NamedTuple):
 
 @frozen
 class Floor:
-    """A baseline measurement of the machine, to which a figure is compared."""
+    """A measurement of the machine's raw gRPC or disk performance, to which a benchmark's result is compared."""
 
     name: str
     value: float

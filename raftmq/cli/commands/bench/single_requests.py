@@ -110,7 +110,9 @@ class CallsBenchmark:
 
 @frozen
 class StubLoad:
-    """A load of concurrent callers that send directly to the partition leaders, each with one record in flight."""
+    """A benchmark workload of concurrent callers that send directly to the partition leaders, each with one record in
+    flight.
+    """
 
     topic: str
     leaders: Mapping[int, str]
@@ -178,7 +180,8 @@ class StubLoad:
 
 @frozen
 class ClientLoad:
-    """A load of concurrent callers that share one producer of the Python client, each with one record in flight.
+    """A benchmark workload of concurrent callers that share one producer of the Python client, each with one record in
+    flight.
 
     While a batch is in flight, the producer collects the callers' records. They become the next batch, which is sent as
     one message.

@@ -141,8 +141,8 @@ async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
 
 
 async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
-    """Check that the record count of a topic that started empty equals the number acknowledged, plus at most those
-    with an unknown outcome.
+    """Check that a new topic holds at least as many records as were acknowledged, and that any extra ones can be
+    explained by sends with an unknown outcome.
     """
     there = sum((await bench.high_watermarks(topic)).values())
     passed = acknowledged <= there <= acknowledged + unknown

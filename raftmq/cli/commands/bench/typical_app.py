@@ -38,7 +38,9 @@ class PlainResults:
 
 @frozen
 class PlainProgram:
-    """A load that imitates a typical application: it uses each way to produce and consume in turn, for `seconds`."""
+    """A benchmark workload that imitates a typical application: it uses each way to produce and consume in turn, for
+    `seconds`.
+    """
 
     addresses: str
     topic: str

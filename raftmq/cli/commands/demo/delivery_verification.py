@@ -151,8 +151,8 @@ def _hold(
     evidence: str,
     violations: Sequence[str] = (),
 ) -> Check:
-    """Run the checkers in `properties` on the demo's history, and combine their findings with `violations` into one
-    pass or fail result.
+    """Run the consistency checks in `properties` on the demo's recorded sends and reads, and return one result that
+    fails if they find a violation or `violations` is not empty.
     """
     found = [check(history) for check in properties]
     return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)

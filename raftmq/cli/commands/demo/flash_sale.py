@@ -42,7 +42,7 @@ GROWTH_MAX_MIB = 64
 
 @dataclass(slots=True)
 class Sale:
-    """The results of a flash sale. Records are identified by their sequence numbers."""
+    """The results of the flash sale demo, which overloads a topic. Records are identified by their sequence numbers."""
 
     seconds: int
     offered: int = 0
@@ -92,7 +92,7 @@ class Sale:
 
 
 class FlashSale:
-    """Runs the flash sale on a running cluster."""
+    """Runs the flash sale demo, which sends a topic ten times the load that its consumers can process."""
 
     def __init__(self, cluster: LocalCluster, seconds: int, view: View) -> None:
         self._cluster = cluster
@@ -104,7 +104,7 @@ class FlashSale:
         self._due = 0.0
 
     async def run(self) -> Sale:
-        """Run the sale. Raises RaftmqError if the cluster does not respond."""
+        """Run the flash sale demo. Raises RaftmqError if the cluster does not respond."""
         async with raftmq.connect(self._cluster.bootstrap, tls=self._cluster.config.client_tls) as client:
             await client.admin.create_topic(TOPIC, partitions=PARTITIONS, max_depth_records=DEPTH)
             tasks = {asyncio.create_task(self._work(client)), asyncio.create_task(self._watch())}
@@ -127,7 +127,9 @@ class FlashSale:
     # -- buyers --------------------------------------------------------------------------------------------------------
 
     async def _rush(self) -> None:
-        """Send records at ten times the workers' rate, without waiting for earlier sends to finish."""
+        """Send records at ten times the rate that the consumers can process, without waiting for earlier sends to
+        finish.
+        """
         sale, loop = self._sale, asyncio.get_running_loop()
         tls = self._cluster.config.client_tls
         credentials = None if tls is None else Credentials(tls)
@@ -147,7 +149,7 @@ class FlashSale:
         await asyncio.gather(*(node.close() for node in nodes))
 
     async def _offer(self, node: NodeChannel, partition: int) -> None:
-        """Send one batch of the sale's records without retries, and record whether it was accepted."""
+        """Send one batch of the demo's records without retries, and record whether it was accepted."""
         sale = self._sale
         numbers = range(sale.offered, sale.offered + BASKET)
         sale.offered += BASKET

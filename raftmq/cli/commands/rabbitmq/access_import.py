@@ -73,7 +73,8 @@ def _grants(rules: Iterable[AccessRule]) -> set[_Grant]:
 
 
 def _privileged(names: list[str], plan: AccessPlan, present: AccessRules, granted: set[_Grant]) -> list[str]:
-    """Return the users to import whose names already have more permissions in this cluster than the import grants.
+    """Return the RabbitMQ users whose names already have more permissions in this cluster than the import would give
+    them.
 
     This can happen if a client certificate has the same name.
 

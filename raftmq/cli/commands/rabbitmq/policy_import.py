@@ -1,4 +1,4 @@
-"""Stores the policies of an import plan in the cluster."""
+"""Creates the policies from a RabbitMQ export in the raftmq cluster."""
 
 from __future__ import annotations
 

@@ -79,7 +79,9 @@ class _Existing:
 async def carry_out(
     client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
 ) -> ImportResult:
-    """Create the RabbitMQ objects in `plans`, and note each skipped object in its plan. Raises RaftmqError."""
+    """Create the queues, exchanges and other objects that `plans` list for a RabbitMQ import, and record which ones
+    were skipped. Raises RaftmqError.
+    """
     groups = await client.queues.list_groups()
     existing = _Existing(
         {topic.name: topic for topic in await client.admin.list_topics()},
@@ -117,7 +119,9 @@ class _Import:
         await self._bindings(present)
 
     async def _create_vhost(self) -> bool:
-        """Create the virtual host. If that is not possible, report why and return False, so that others continue."""
+        """Create the virtual host. If that is not possible, report why and return False, so that the import can go on
+        with the other virtual hosts.
+        """
         plan = self._plan
         try:
             await self._do([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
@@ -179,9 +183,7 @@ class _Import:
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
     def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
-        """Return the API calls that write the effects of the imported policies into the settings of a queue that
-        already exists.
-        """
+        """Return the API calls that update an existing queue's settings to match the imported RabbitMQ policies."""
         if queue.governed == queue.declared:
             return []
         if settings is None or not topic.amqp_settings:  # a policy could remove other clients' messages

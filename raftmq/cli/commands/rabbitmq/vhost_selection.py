@@ -19,8 +19,8 @@ from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 
 
 def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:
-    """Map each exported virtual host that --vhost selects to the raftmq virtual host that receives it, which --into can
-    name. Raises CommandError.
+    """Map each RabbitMQ virtual host to import (--vhost) to its destination virtual host in raftmq (--into). Raises
+    CommandError.
     """
     names, used = definitions.vhost_names, definitions.used_vhosts
     if vhost is not None and names and vhost not in names:
