@@ -92,8 +92,8 @@ class TopicSettings(_WithDepth):
 
     min_in_sync_replicas: int = setting(
         0, COUNT, zero_is_default=True,
-        help="Minimum number of in-sync replicas for a write. It must be at least a majority of the replicas. 0 uses "
-        "the cluster's default, or a majority if the topic sets its own replication factor.",
+        help="Minimum number of in-sync replicas for a write. It can range from a majority of the replicas to all of "
+        "them. 0 uses the cluster's default, or a majority if the topic sets its own replication factor.",
     )  # fmt: skip
     max_batch_bytes: int = setting(
         0, BYTES, low=_BATCH_BYTES_MIN, high=_BATCH_BYTES_MAX, zero_is_default=True,
@@ -342,7 +342,7 @@ class QueueSettings(_WithDepth):
     )
     late_acks: bool = setting(
         False, BOOL, since=11,
-        help="Accept an acknowledgement after its lease has ended, unless another consumer has received the message "
+        help="Accept an acknowledgement after its lease has ended, unless the message is leased to another consumer "
         "by then.",
     )  # fmt: skip
     delay_ms: int = setting(

@@ -33,23 +33,25 @@ SECTIONS = {
     },
     "Manage topics and queues": {
         "topic": "Manage topics, search their records, and list their producers.",
-        "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
-        "exchange": "Manage exchanges and bindings, and trace routes.",
+        "queue": "Use topics as queues: receive messages, and manage work queues (queue groups) and dead letters.",
+        "exchange": "Manage exchanges and bindings, and show where a record would be routed.",
         "vhost": "Manage AMQP virtual hosts.",
-        "policy": "Manage policies, which configure queues and exchanges by name.",
+        "policy": "Manage policies, which apply settings to all queues and exchanges whose names match a pattern.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
         "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",
-        "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
+        "apply": "Apply exactly the change that --dry-run previewed as a plan. Nothing is changed if the plan is out "
+        "of date.",
     },
     "Operate a cluster": {
         "cluster": "Show the cluster's status, and manage nodes, replicas and leaders.",
         "connection": "List and close the client connections of all protocols.",
-        "explain": "Diagnose the cluster, a partition, a group, a node or a record.",
+        "explain": "Diagnose the cluster, a partition, a consumer group, a queue, a node or a record.",
         "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
         "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
         "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
-        "mirror": "Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies.",
+        "mirror": "Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make "
+        "them writable.",
         "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",
     },
     "Control access": {

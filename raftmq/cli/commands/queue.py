@@ -87,7 +87,7 @@ async def create(
             output.notice(f"created topic {name}")
         if known and not exist_ok:
             raise CommandError(
-                f"group {group} of topic {name} already exists",
+                f"queue group {group} of topic {name} already exists",
                 hint="use 'raftmq queue set' to change its settings, or --exist-ok to ignore this",
                 code=ExitCode.REFUSED,
             )
@@ -568,7 +568,7 @@ async def cancel(
         output.say(f"cancelled for {group_name}")
     if too_late:
         raise CommandError(
-            "it is too late to cancel the delivery for these queue groups, because the record is no longer delayed: "
+            "the record is no longer delayed, so it is too late to cancel the delivery for these queue groups: "
             f"{', '.join(too_late)}",
             code=ExitCode.FAILED,
         )

@@ -95,7 +95,7 @@ class Owned:
         return self.done if self.held is None else self.held
 
     def stays(self, wanted: int | None) -> bool:
-        """Return whether this consumer keeps the partition, which means that it is neither being revoked nor lost.
+        """Return whether this consumer keeps the partition: it is still assigned, and no revocation has started.
 
         `wanted` is the topic id if the partition is currently assigned. Once a revocation has started, it is completed,
         and the partition is then started again.
