@@ -1,4 +1,6 @@
-"""``raftmq mirror``: copy topics from Kafka or from another raftmq cluster, and promote the copies."""
+"""``raftmq mirror``: copy topics from Kafka or from another raftmq cluster, and promote the copies to make them
+writable.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,8 @@ from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Source, Warn
 
 app = typer.Typer(
-    help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies.",
+    help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make them "
+    "writable.",
     no_args_is_help=True,
 )
 
@@ -65,7 +68,8 @@ class SourceOptions:
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A client certificate for the source raftmq cluster, or its ca.pem if it needs none.",
+            help="The client certificate for TLS connections to the source raftmq cluster. If the source does not "
+            "require client certificates, give its CA certificate (ca.pem).",
         ),
     ] = None
     source_user: Annotated[
@@ -114,7 +118,9 @@ class SourceOptions:
 
 
 def _source_error(error: RaftmqError, addresses: str) -> CommandError:
-    """Describe a failed connection to a raftmq source. The usual hints would name the destination's options."""
+    """Build the error for a failed connection to the source raftmq cluster, with a hint that names the --source-*
+    options.
+    """
     if isinstance(error, Unauthenticated):
         action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"
     else:
@@ -174,14 +180,19 @@ async def run_mirror(
     interval: Annotated[
         float,
         typer.Option(
-            min=0.1, max=10, help="How often to copy topic settings and group offsets from the source, in seconds."
+            min=0.1,
+            max=10,
+            help="How often to copy topic settings and consumer group offsets from the source, in seconds.",
         ),
     ] = MirrorOptions.interval_s,
     skip_deleted: Annotated[
-        bool, typer.Option("--skip-deleted", help="Continue if the source deletes records before they are copied.")
+        bool,
+        typer.Option(
+            "--skip-deleted", help="Skip records that the source deletes before they are copied, and keep mirroring."
+        ),
     ] = False,
 ) -> None:
-    """Copy topics into this cluster until they are promoted.
+    """Continuously copy topics into this cluster, until 'raftmq mirror promote' makes the copies writable.
 
     Every record keeps its offset, timestamp, key and headers. Topic settings, added partitions and the positions of
     consumer groups and queue groups are copied too. The copies are read-only until 'raftmq mirror promote'.
@@ -285,7 +296,9 @@ def promote(
         ),
     ] = False,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror to finish copying.")] = 60,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would be promoted without changing anything.")
+    ] = False,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
