@@ -30,13 +30,15 @@ class StorageError(Exception):
 
 
 class StorageExhausted(Exception):
-    """The store has run out of disk space, inodes, a quota, open files or memory. If a write or sync raises this, the
-    process must stop, as after a StorageError. But no data is damaged, and a new process may continue."""
+    """The node's storage has run out of disk space, inodes, a quota, open files or memory. If a write or sync raises
+    this, the process must stop, as after a StorageError. But no data is damaged, and a new process may continue.
+    """
 
 
 class StorageStalled(Exception):
-    """The write would have had to wait. No part of the batch was applied: the caller must build the batch again after
-    ``pause_s`` seconds."""
+    """Storage cannot accept a write now, because RocksDB is throttling writes or the disk is full. No part of the batch
+    was applied: the caller must build the batch again after ``pause_s`` seconds.
+    """
 
     def __init__(self, reason: str, pause_s: float = 0.005) -> None:
         super().__init__(reason)
@@ -91,7 +93,8 @@ class ReplicaRow:
 @frozen
 class PutEntries:
     """A write operation that appends contiguous entries to a replica's log, with their payloads and offset index
-    rows."""
+    entries.
+    """
 
     generation: Generation
     entries: tuple[LogEntry, ...]
@@ -150,7 +153,9 @@ class DropReplica:
 
 @frozen
 class PutState:
-    """A write operation that stores one key of a state machine's state, or removes it if ``value`` is None."""
+    """A write operation that stores one key-value pair of a state machine's persisted state, or removes it if ``value``
+    is None.
+    """
 
     generation: Generation
     kind: StateKind
@@ -160,8 +165,8 @@ class PutState:
 
 @frozen
 class PutHeld:
-    """A write operation that stores rows of a replica's compacted segment, which holds the records that survived log
-    compaction. A value of ``None`` removes the row. ``records.compacted_segment`` defines the rows.
+    """A write operation that stores key-value pairs of a replica's compacted segment, which holds the records that
+    survived log compaction. A value of ``None`` deletes the key. ``records.compacted_segment`` defines the keys.
     """
 
     generation: Generation
@@ -216,7 +221,7 @@ class BatchRow:
 @frozen
 class LostTail:
     """A permanent record that this disk once lost synced writes, so it may have forgotten whole replicas and their Raft
-    votes. The ``suspect`` flag of a single replica, by contrast, is temporary.
+    votes. By contrast, the ``suspect`` flag, which marks one replica as possibly missing data, is temporary.
 
     If a Raft group with an id up to ``group`` has no replica on this disk, a lost replica may have voted in it. A new
     replica of that group must therefore be created as suspect, in ``term``.
@@ -239,7 +244,7 @@ class StoreIdentity:
 
 
 class Store(Protocol):
-    """One node's disk: every replica's log, hard state and derived state.
+    """One node's disk: every replica's log, Raft hard state and persisted state machine state.
 
     ``write``, ``sync`` and ``close`` are called by one thread at a time; reads may come from other threads at any
     moment and see what was written, synced or not.
@@ -249,7 +254,7 @@ class Store(Protocol):
     def identity(self) -> StoreIdentity: ...
 
     def node_value(self, name: str) -> bytes | None:
-        """Return a row of the ``node`` column family, or None if it does not exist."""
+        """Return the value of a key in the ``node`` column family, or None if it does not exist."""
 
     def replicas(self) -> list[ReplicaRow]:
         """Return the stored metadata of all replicas on this disk, sorted by Raft group.
@@ -277,9 +282,9 @@ class Store(Protocol):
         """Yield the stored keys and values of one kind of state machine state, sorted by key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a replica's compacted segment (the records that survived log compaction) in the key range
-        [`begin`, `end`), sorted by key. They reflect the time of the call, except that rows after a long run of deleted
-        rows may be read later.
+        """Yield the key-value pairs of a replica's compacted segment (the records that survived log compaction) in the
+        key range [`begin`, `end`), sorted by key. They reflect the time of the call, except that pairs after a long run
+        of deleted keys may be read later.
         """
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -297,15 +302,15 @@ class Store(Protocol):
         """Make every write before this call durable. Releases the GIL. Raises StorageError."""
 
     def settle(self) -> None:
-        """Flush to disk the checkpoint file that records the position of the last ``sync``, which is used to detect
-        lost writes. The next ``sync`` does this too, so call this only after about 50 ms without writes. Like ``sync``,
-        it must be called by one thread at a time. Raises StorageError.
+        """Sync the checkpoint file that records how much data was synced, which is used to detect lost writes at
+        start-up. The next ``sync`` does this too, so call this only after about 50 ms without writes. Like ``sync``, it
+        must be called by one thread at a time. Raises StorageError.
         """
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
-        """Mark every replica as suspect, which means that it may have lost writes. Use this when the disk has forgotten
-        Raft votes or acknowledgements in terms up to `term`. The replicas move to a term above `term`, and the next
-        boot count will exceed `boot_count`. These changes and `ops` are durable when the method returns.
+        """Mark every replica as possibly having lost writes (``suspect``). Use this when the disk has forgotten Raft
+        votes or acknowledgements in terms up to `term`. The replicas move to a term above `term`, and the next boot
+        count will exceed `boot_count`. These changes and `ops` are durable when the method returns.
 
         Call this before any other write, and reopen the store afterwards. Raises StorageError.
         """
@@ -459,8 +464,9 @@ class LeaderNotice:
 
 @frozen
 class GroupMessage:
-    """A Raft message and the group that it belongs to. Entries in an ``AppendEntries`` have a ``LogEntry`` as
-    payload."""
+    """A Raft message and the Raft group that it belongs to. Entries in an ``AppendEntries`` have a ``LogEntry`` as
+    payload.
+    """
 
     group: GroupId
     message: Message

@@ -459,7 +459,9 @@ class NodeCore(ReplicaEvents):
 
     @property
     def processes_down(self) -> tuple[NodeId, ...]:
-        """This node's additional processes that are in service according to the metadata, but cannot be reached."""
+        """The additional broker processes of this node that are in service according to the metadata, but cannot be
+        reached.
+        """
         own = (number for number, node in self._image.nodes.items() if node.parent == self.me.node and not node.leaving)
         return tuple(sorted(number for number in own if not self._links.is_connected(number)))
 
@@ -470,7 +472,9 @@ class NodeCore(ReplicaEvents):
         return self._discovery.missing
 
     def start(self) -> None:
-        """Dial the other nodes and start the replicas on this disk. A new disk gets a replica of the metadata group."""
+        """Dial the other nodes and start the replicas on this disk. A new disk gets a replica of the metadata Raft
+        group.
+        """
         self._started = True
         self._adopt(self.controller.image)
         if self.replicas.group(CONTROLLER_GROUP) is None:
@@ -618,7 +622,7 @@ class NodeCore(ReplicaEvents):
         self.controller.wake_waiting()
 
     def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
-        """Return the (topic, partition) that `group` replicates, as far as this node knows."""
+        """Return the (topic, partition) that the Raft group `group` replicates, as far as this node knows."""
         return self.controller.image.groups.get(group)
 
     def _name_of_queue(self, queue: QueueId) -> str:
@@ -632,8 +636,8 @@ class NodeCore(ReplicaEvents):
         return SettingsContext(partitions, image.cluster_version, self.controller.cluster_id)
 
     def _queue_groups(self, group: GroupId) -> TopicGroups | None:
-        """Return the queue groups that the partition of Raft group `group` should have, or None if the partition is
-        unknown or this node's metadata may be outdated.
+        """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the
+        partition is unknown or this node's metadata may be outdated.
         """
         image = self.controller.image
         found = image.partition(group)

@@ -123,8 +123,8 @@ class Tail:
                         self._note_row(result)
 
     def assume_dependencies(self) -> None:
-        """Make the backup include the records in other logs that this log's state snapshot refers to: those below its
-        committed offsets, and the copies of its dead letters.
+        """Make the backup include the records in other partitions that this partition's state snapshot depends on:
+        those that consumer groups have already consumed, and the copies of its dead letters in the dead-letter topic.
 
         This is needed when the snapshot was read after those of later stages. See rules 2 and 3 in the module
         docstring.
@@ -262,8 +262,9 @@ class ConsistentCut:
             tail.writes.clear()
 
     def _record_dependencies(self, tail: Tail) -> None:
-        """Record what the backup of other logs must contain because of the entries just included from this log: earlier
-        steps of the same producers, records below committed offsets, and copies of dead letters.
+        """Record which entries of other partitions the backup needs to stay consistent with the entries just included
+        from this log: earlier transaction steps of the same producers, records that consumer groups have consumed, and
+        copies of dead letters.
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
@@ -278,8 +279,8 @@ class ConsistentCut:
                     other.cut = max(other.cut, other.last_plain_batch)
 
     def _last_earlier_step(self, tail: Tail) -> LogIndex:
-        """Return the index up to which the backup must include this log, so that no producer has a transaction step in
-        the backup without its earlier steps (rule 1 in the module docstring).
+        """Return the index up to which the backup must include this log, so that no producer has a transactional write,
+        commit or abort in the backup without the ones that preceded it (rule 1 in the module docstring).
         """
         earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
         return next((one.index for one in earlier), tail.cut)
@@ -295,8 +296,9 @@ class ConsistentCut:
 
     @staticmethod
     def _follow_offsets(tails: Sequence[Tail]) -> None:
-        """If the backup now includes more of a group coordinator's log, also include all records read so far from the
-        partitions that have no transaction or dead-lettering left to consider.
+        """Keep consumers' output at least as new as their committed offsets. If the backup now includes more of a
+        consumer group coordinator's log, also include all records read so far from the partitions that have no
+        transaction or dead-lettering left to consider.
 
         The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
         should not be older than their offsets.

@@ -183,8 +183,8 @@ class BackupJob:
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
-        """Back up the partitions in `stages`, one stage after another, and choose where each log in `wanted` ends so
-        that no transaction is split. Return whether more log entries had to be read for that.
+        """Back up the lists of partitions in `stages`, one list after another, and choose where each log in `wanted`
+        ends so that no transaction is split. Return whether more log entries had to be read for that.
         """
         for stage in stages:
             await self._take_states(stage)
@@ -403,7 +403,9 @@ class BackupJob:
         )
 
     def _track(self, wanted: Iterable[_PartitionTask]) -> None:
-        """Add each partition whose state snapshot has been read to the search for a consistent cut."""
+        """Register each partition whose state snapshot has been read with ``ConsistentCut``, which chooses where its
+        log ends in the backup so that no transaction is split.
+        """
         tails = [self._tail(one) for one in wanted if one.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
@@ -459,7 +461,9 @@ class BackupJob:
         return True
 
     def _finish_tails(self, wanted: Iterable[_PartitionTask]) -> tuple[FileEntry, ...]:
-        """Keep the files of post-snapshot entries that the consistent cut includes, and remove the others."""
+        """Finish the files of log entries that follow each partition's state snapshot, and delete those that the backup
+        does not need for transactional consistency.
+        """
         kept = []
         for one in sorted(wanted, key=lambda one: one.partition.group):
             if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
@@ -486,7 +490,7 @@ class BackupJob:
 
 
 def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
-    """Group all partitions into stages, in the order in which the backup reads their state snapshots.
+    """Split all partitions into lists (stages), in the order in which the backup reads their state snapshots.
 
     Consumer group offsets come before the records that they refer to, and a topic comes before the topics that receive
     its dead letters. Transaction coordinators come last, so that they know every producer that appears in other
@@ -539,8 +543,8 @@ def _dead_letter_hops(image: MetadataImage) -> Counter[str]:
 def _with_added(
     image: MetadataImage, taken: Sequence[_PartitionTask], *, with_new_topics: bool
 ) -> list[list[_PartitionTask]]:
-    """Return the stages of partitions to read next because partitions were added during the backup, or an empty list if
-    none were added.
+    """Return the lists of partitions to read next, in order, because partitions were added during the backup, or an
+    empty list if none were added.
 
     The result has the new partitions and everything in later stages, except for transaction coordinators, which the
     search for a consistent cut keeps up to date. Topics that were created during the backup are left out, unless
@@ -595,7 +599,9 @@ def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
 async def _each(
     stage: Sequence[_PartitionTask], work: Callable[[_PartitionTask], Awaitable[object]], at_once: int = AT_ONCE
 ) -> list[object]:
-    """Call `work` for each partition of `stage`, `at_once` in parallel. The first error cancels the others."""
+    """Call `work` for each partition in the list `stage`, at most `at_once` at a time. The first error cancels the
+    others.
+    """
     room = asyncio.Semaphore(at_once)
 
     async def worked(partition: _PartitionTask) -> object:

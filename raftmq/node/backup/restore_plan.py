@@ -148,8 +148,8 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
 
 
 def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
-    """Add or remove a node in the restored metadata, by recording a cluster operation that starts and ends at once. The
-    start event alone makes the required change.
+    """Add or remove a node in the restored metadata, by recording the start and end events of that administrative
+    operation together. The start event alone makes the required change.
     """
     number = story.image.next_operation_id
     story.add(

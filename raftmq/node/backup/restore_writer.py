@@ -227,7 +227,7 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
     """Return the stored Raft state of a restored replica, with its whole log marked as committed. `configured` is the
-    log entry that sets the group's membership to `members`.
+    log entry that sets the Raft group's membership to `members`.
     """
     return replace(
         row,
@@ -238,7 +238,9 @@ def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogApp
 
 
 class _Writer:
-    """Writes to the store, and syncs after every `SYNC_BYTES` bytes: data that is not synced stays in memory."""
+    """Writes to the node's RocksDB store, and syncs after every `SYNC_BYTES` bytes: data that is not synced stays in
+    memory.
+    """
 
     def __init__(self, store: Store, on_progress: Callable[[int], None]) -> None:
         self._store = store

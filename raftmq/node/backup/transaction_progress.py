@@ -84,7 +84,9 @@ def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> St
 
 
 def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tuple[Participant, ProducerId, Step]]:
-    """Yield each producer's latest step in the partition `key`, or in each consumer group of a group coordinator."""
+    """Yield each producer's latest transaction progress in the partition `key` or, if that belongs to a group
+    coordinator, in each of its consumer groups.
+    """
     if isinstance(machine, GroupsMachine):
         for name, producer_id in machine.producers:
             yield name, producer_id, group_step(machine, name, producer_id)

@@ -1,5 +1,4 @@
-"""Periodically writes the log's clock (the log tick) into an idle log, so that pending timers make progress across
-restarts.
+"""Periodically appends a timestamp entry to an idle log, so that pending timers make progress across restarts.
 
 A new leader knows how long its predecessor led only from what its own process has seen (``log.LogEnd.start_term``). A
 process that has just started has seen nothing, and the only replica of a group is always in that position. So a leader
@@ -36,8 +35,9 @@ def tick_draft(stamp: tuple[int, int]) -> Proposal:
 
 
 def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> bool:
-    """Return whether the leader should append an entry that only records the current time on the log's clock
-    (`log_tick`), so that pending timers keep their progress after a restart or a leader change."""
+    """Return whether the leader should append an entry that only records the current monotonic time (`log_tick`), so
+    that pending timers keep their progress after a restart or a leader change.
+    """
     machine = replica.machine
     since = machine.log_tick if hands_over else replica.checkpoints_from
     return (
@@ -49,8 +49,9 @@ def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> b
 
 
 def has_timers(machine: AnyMachine) -> bool:
-    """Return whether the state machine has pending timers, such as lease or transaction timeouts, that run on the log's
-    clock."""
+    """Return whether the state machine has pending timers, such as lease or transaction timeouts, which advance with
+    the timestamps of log entries.
+    """
     match machine:
         case PartitionMachine():
             return machine.queues.due().log_tick is not None or len(machine.message_ids) > 0

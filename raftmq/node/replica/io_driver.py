@@ -1,4 +1,5 @@
-"""Runs the replicas' I/O on asyncio: writes on a storage thread, reads on reader threads, and ticks on timers.
+"""Runs the replicas' I/O on asyncio: writes on a storage thread, reads on reader threads, and periodic callbacks on
+event loop timers.
 
 One pass of the event loop makes one round. While the storage thread writes and syncs, further rounds queue up; the
 thread then takes them, writes one batch and syncs once: that is the group commit.
@@ -176,7 +177,7 @@ class Driver:
 
     @property
     def queued_rounds(self) -> int:
-        """The number of write batches (rounds) that are waiting for the storage thread."""
+        """The number of batches of disk writes that are waiting for the storage thread."""
         return self._queue.qsize()
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
@@ -352,8 +353,9 @@ class Driver:
             _log.info("the disk keeps up again")
 
     def _next_rounds(self) -> list[Round] | None:
-        """Return the queued write batches (rounds), at least one and at most about ``WRITE_BYTES``, or None when the
-        driver stops."""
+        """Return the queued batches of disk writes, at least one and at most about ``WRITE_BYTES``, or None when the
+        driver stops.
+        """
         try:
             first = self._queue.get(timeout=IDLE_SETTLE_S if self._unsettled else None)
         except Empty:
@@ -415,5 +417,5 @@ class Driver:
 
 
 def _size(made: Round) -> int:
-    """Return the size of the log entries in a write batch (round), in bytes. Its other writes are small."""
+    """Return the size of the log entries in a batch of disk writes, in bytes. Its other writes are small."""
     return sum(entry.size for op in made.ops if isinstance(op, PutEntries) for entry in op.entries)

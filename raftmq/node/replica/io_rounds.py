@@ -1,5 +1,6 @@
-"""The output of one processing round over all replicas: writes, messages and reads for the driver or the simulator to
-execute."""
+"""The output of one pass over a node's replicas: the disk writes, messages and disk reads for the I/O driver or the
+simulator to execute.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ HasRoom = Callable[[NodeId, Channel, int], bool]
 
 
 class LinkFlowControl:
-    """Flow control for this node's links to its peers, shared by all groups that have entries to send.
+    """Flow control for this node's links to its peers, shared by all Raft groups that have entries to send.
 
     Each group has its own window and knows nothing of the others. A node that comes back is behind in all groups at
     once, and no send queue can hold what they would send together. The stream would be reset with everything queued in
@@ -52,14 +53,15 @@ class LinkFlowControl:
         self._taken[node, channel] += size
 
     def begin(self) -> None:
-        """Reset the byte counts at the start of a processing round. The bytes of the previous round are in the send
-        queues by now.
+        """Reset the counts of bytes sent to each peer at the start of a pass over the replicas. The bytes of the
+        previous pass are in the send queues by now.
         """
         self._taken.clear()
 
     def next(self) -> list[GroupId]:
         """Return the Raft groups that were waiting to send entries and whose link has capacity again. Call this in
-        every processing round, and at every heartbeat because nothing else may start a round."""
+        every pass over the replicas, and at every heartbeat because nothing else may trigger a pass.
+        """
         found: list[GroupId] = []
         if not self._waiting:
             return found
@@ -129,13 +131,14 @@ class Round:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the round has no writes and nothing waits for it."""
+        """Whether this batch has no disk writes and nothing waits for it."""
         return not (self.ops or self.marks or self.after or self.written)
 
 
 class RoundOutput:
-    """Collects the output of one round. Messages are grouped by node and channel, so that each gets one frame per
-    round."""
+    """Collects the disk writes, disk reads and messages of one pass over a node's replicas. Messages are sent in one
+    frame per node and channel.
+    """
 
     def __init__(self, number: int, links: LinkFlowControl | None = None) -> None:
         self.links = links or LinkFlowControl()
@@ -154,7 +157,7 @@ class RoundOutput:
 
 @frozen
 class ReadResult:
-    """The entries read for a ``ReadOrder``."""
+    """The log entries that were read from disk for a read request (``ReadOrder``)."""
 
     order: ReadOrder
     entries: tuple[LogEntry, ...]

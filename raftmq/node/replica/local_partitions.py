@@ -87,13 +87,14 @@ class LocalPartitions(PartitionReader):
             replicas.on_coordinating.remove(began.set)
 
     def leads(self, group_id: GroupId) -> bool:
-        """Return whether this node leads the group. The first entry of its term may still be uncommitted."""
+        """Return whether this node leads the Raft group. The first entry of its term may still be uncommitted."""
         group = self.replicas.group(group_id)
         return group is not None and group.is_leader
 
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
-        """Return the group's leader according to the local replica or to a leader announcement, whichever has the newer
-        term. A replica that was removed from its group, or only partly added, hears nothing from the leader."""
+        """Return the Raft group's leader according to the local replica or to a leader announcement, whichever has the
+        newer term. A replica that was removed from its group, or only partly added, hears nothing from the leader.
+        """
         group = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):

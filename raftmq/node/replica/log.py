@@ -1,5 +1,6 @@
-"""The in-memory side of a replica's log: assigning offsets, timestamps and running checksums to new entries (sealing),
-the entry cache, and size summaries (extents)."""
+"""The in-memory side of a replica's log: assigning offsets, timestamps and running checksums to new entries, the entry
+cache, and size summaries of ranges of entries.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +24,8 @@ MAX_DRIFT_MS = 60_000
 
 
 class LogClock:
-    """The monotonic clock (log tick) and the wall clock that a leader writes into its log entries. State machines use
-    no other time.
+    """The monotonic clock (``log_tick``) and the wall clock that a leader writes into its log entries. State machines
+    use no other time.
 
     *Log tick*: the milliseconds for which the group has had a leader. It stops while there is none, so whatever is
     measured in it (producer expiry, leases) can only last longer than requested, never shorter. A new leader continues
@@ -351,7 +352,7 @@ class EntryCacheBudget:
             self._note(group)
 
     def forget(self, group_id: GroupId) -> None:
-        """Forget a removed group."""
+        """Forget a removed Raft group."""
         _, held = self._held.pop(group_id, (None, 0))
         self.total -= held
 
@@ -395,7 +396,9 @@ class Extent:
 
 
 class Extents:
-    """Summaries (extents) of a log's applied entries that are still on disk. Applied entries are never truncated."""
+    """Size and age summaries for ranges of a log's applied entries that are still on disk. Applied entries are never
+    truncated.
+    """
 
     __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
 
@@ -433,7 +436,7 @@ class Extents:
             self._join()
 
     def age_ms(self, extent: Extent, wall_ms: int) -> int:
-        """Return how long ago the newest record of `extent` was appended or restored.
+        """Return how long ago the newest record in the range of log entries `extent` was appended or restored.
 
         The time between a backup and its restore does not count, since retention would otherwise remove the restored
         records at once.
@@ -453,8 +456,8 @@ class Extents:
         del self._extents[:gone]
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
-        """Return how many of the oldest ranges of log entries (extents) may be deleted from disk, out of the `gone`
-        that are no longer needed here.
+        """Return how many of the oldest ranges of log entries may be deleted from disk. `gone` is the number of ranges
+        that this replica no longer needs; some of those are kept for followers that are behind.
 
         `needed_from` is the first entry that some replica lacks, and up to `held_bytes_max` bytes are kept so that it
         can catch up.
@@ -468,8 +471,8 @@ class Extents:
         return gone
 
     def _join(self) -> None:
-        """Bound the number of log summaries (extents) by merging small adjacent ones. Summaries of older entries may
-        grow larger than those of recent ones.
+        """Bound the memory used by the size summaries of log ranges, by merging small adjacent ones. Summaries of older
+        entries may cover more than those of recent ones.
 
         Extents grow with their distance from the end of the log, so their number is roughly logarithmic in the log's
         length. If that is still too many, the extents near the end may be larger. Fewer than 2 * 32 extents are large
@@ -481,8 +484,8 @@ class Extents:
             larger += 1
 
     def _joined(self, larger: int) -> list[Extent]:
-        """Return the log summaries (extents) with small adjacent ones merged. A higher `larger` merges more: each
-        increment doubles the allowed size relative to the entries that follow.
+        """Return the size summaries of the log's ranges, with small adjacent ones merged. A higher `larger` merges
+        more: each increment doubles the allowed size relative to the entries that follow.
         """
         extents = self._extents
         newest, behind = extents[-1].last_wall_ms, self.size
@@ -511,7 +514,7 @@ _size_of, _record_bytes_of = attrgetter("size"), attrgetter("record_bytes")
 
 
 def _merged(run: Sequence[Extent]) -> Extent:
-    """Combine the summaries (extents) of consecutive ranges of log entries into one."""
+    """Combine the size summaries of consecutive ranges of log entries into one."""
     first, last = run[0], run[-1]
     size, record_bytes = sum(map(_size_of, run)), sum(map(_record_bytes_of, run))
     return Extent(

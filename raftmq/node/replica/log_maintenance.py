@@ -105,8 +105,9 @@ def plan_trim(
 
 
 def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
-    """Return how many of the oldest extents (runs of log entries) are past retention, including those that are already
-    trimmed."""
+    """Return how many of the oldest ranges of log entries are past retention, including those that are already below
+    the log start offset.
+    """
     left, kept_from = extents.size, retention.kept_from
     for position in range(len(extents)):
         extent = extents[position]
@@ -121,7 +122,8 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
 
 def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
     """Return the first log index that must stay on disk, and the bytes freed by removing the entries before it. Only
-    the `gone` oldest ranges of entries (extents) may be removed, and some are kept for replicas that are behind."""
+    the `gone` oldest ranges of entries may be removed, and some are kept for replicas that are behind.
+    """
     position = extents.releasable(gone, needed_from, held_bytes_max)
     if position == 0:
         return LogIndex(0), 0
@@ -218,12 +220,14 @@ class LogMaintenance:
             self.changed_queues.add(replica.id)
 
     def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """Set the callback that runs before a partition's records below an offset are removed. It copies the records
-        that queue groups may still need out of the log, and returns False if there is no capacity for them."""
+        """Set the callback that runs before a partition's records below an offset are removed. It saves a separate copy
+        of the records that work queues (queue groups) may still need, and returns False if there is no capacity for
+        them.
+        """
         self._hold = hold
 
     def leads(self, group_id: GroupId) -> None:
-        """Record that this node has begun to lead the group."""
+        """Record that this node has begun to lead the Raft group."""
         self._changed.add(group_id)
         if group_id in self._windows:
             self._unset.add(group_id)
@@ -363,8 +367,9 @@ class LogMaintenance:
         return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self._held_bytes_max)
 
     def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
-        """Return a partition's effective retention: the topic's limits, adjusted for the records that its queue groups
-        have finished or still need. Return None if nothing is to be removed."""
+        """Return a partition's effective retention: the topic's limits, adjusted for the records that its work queues
+        (queue groups) have finished or still need. Return None if nothing is to be removed.
+        """
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.done_below(replica.id, now)
         if done_below is not None:
@@ -418,8 +423,9 @@ class LogMaintenance:
 
     def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
         """Return the command that deletes all committed records before an offset of a partition that this node leads.
-        Return None while queue groups are still copying the records that they need; call again shortly. Raises
-        PreconditionFailed if they retain some of the records."""
+        Return None while work queues (queue groups) are still saving copies of the records that they need; call again
+        shortly. Raises PreconditionFailed if they retain some of the records.
+        """
         replica = self._hosted[group_id]
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         if queues:
@@ -447,8 +453,9 @@ class LogMaintenance:
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
     ) -> TrimCommand | None:
         """Limit `command`, which removes old records, to those that can be removed now, or return None if none can.
-        Records that a queue group still needs are first copied out of the log, and then removed like the rest. If they
-        cannot be copied, they stay, and so do all later records."""
+        Records that a work queue (queue group) still needs are first copied to separate storage, and then removed like
+        the rest. If they cannot be copied, they stay, and so do all later records.
+        """
         before = self._prepared.pop(group_id, None)
         wanted = command.log_start_offset
         free = queues.bound(min(wanted, queues.known_below()))

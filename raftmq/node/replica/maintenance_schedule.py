@@ -21,7 +21,7 @@ class Deadlines:
         self._first_wall_ms: float = inf
 
     def set(self, replica: Replica, wait_ms: int | None, now: Tick, wall_ms: int) -> None:
-        """Set the deadline of a group that this node leads to `wait_ms` from now, or remove it if that is None."""
+        """Set the deadline of a Raft group that this node leads to `wait_ms` from now, or remove it if that is None."""
         if wait_ms is None:
             self._deadlines.pop(replica.id, None)
             return
@@ -32,7 +32,7 @@ class Deadlines:
         self._first_wall_ms = min(self._first_wall_ms, wall_ms + wait_ms)
 
     def take_due(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        """Remove the deadlines that have passed, and return their groups."""
+        """Remove the deadlines that have passed, and return their Raft groups."""
         if now < self._first_tick and wall_ms < self._first_wall_ms:
             return []
         deadlines = self._deadlines

@@ -1,4 +1,5 @@
-"""Runs all replicas of one node in *rounds*. Each round yields one write batch, and one frame per peer and channel.
+"""Runs all replicas of one node. Each pass over them (a *round*) yields one batch of disk writes, and one frame of
+messages per peer and channel.
 
 The manager is synchronous, like its replicas, and keeps their timers in one heap. A driver (asyncio in production,
 virtual time in the simulator) calls ``round`` whenever ``wake`` requests it and ``tick`` at ``next_deadline``, and
@@ -52,8 +53,8 @@ AT_ONCE = 200
 
 
 class Worklist:
-    """The Raft groups that have pending work, in order of arrival. Each processing round takes a limited number of
-    them.
+    """The Raft groups that have pending work, in order of arrival. Each pass of the replica manager takes a limited
+    number of them.
 
     After a node dies, or when a large topic is created, thousands of groups have work at once. A single round for all
     of them would delay everything else, including heartbeats, for longer than an election timeout. `wake` requests
@@ -74,11 +75,13 @@ class Worklist:
             self.add(group_id)
 
     def discard(self, group_id: GroupId) -> None:
-        """Forget a removed group."""
+        """Forget a removed Raft group."""
         self._waiting.pop(group_id, None)
 
     def take(self) -> list[GroupId]:
-        """Return the groups for this round, sorted by id. The others stay for the next round."""
+        """Return the Raft groups to process in this pass of the replica manager, sorted by id. The others stay for the
+        next pass.
+        """
         if len(self._waiting) <= AT_ONCE:
             waiting, self._waiting = self._waiting, {}
             return sorted(waiting)
@@ -109,14 +112,16 @@ class ReplicaSettings:
     """The addresses and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
 
     def raft_of(self, group: GroupId) -> RaftConfig:
-        """Return the Raft configuration of a group. Every node waits for commits of the controller's group, so its
-        followers are notified at once."""
+        """Return the consensus settings for a Raft group. Every node waits for commits of the controller's Raft group,
+        so its followers are notified at once.
+        """
         return replace(self.raft, commit_notify_delay=0) if group == CONTROLLER_GROUP else self.raft
 
 
 class ReplicaManager:
-    """Hosts all Raft replicas of one node, and batches their disk writes and messages in rounds. It must be used from a
-    single thread."""
+    """Hosts all Raft replicas of one node, and batches their disk writes and messages. It must be used from a single
+    thread.
+    """
 
     def __init__(
         self,
@@ -132,7 +137,7 @@ class ReplicaManager:
         rearm: Callable[[], None],
     ) -> None:
         """Create the manager. It calls `wake` when it has work, so that the caller runs ``round``. It calls `rearm`
-        when ``next_deadline`` may have become earlier between those runs.
+        when ``next_deadline`` may have become earlier between those calls.
         """
         self.me = me
         self.barriers = Barriers()
@@ -180,7 +185,7 @@ class ReplicaManager:
 
     @property
     def groups(self) -> dict[GroupId, Replica]:
-        """Every replica on this node, by group."""
+        """Every replica on this node, by Raft group."""
         return dict(sorted(self._hosted.items()))
 
     def group(self, group_id: GroupId) -> Replica | None:
@@ -214,7 +219,7 @@ class ReplicaManager:
 
     @property
     def leader_news(self) -> int:
-        """A counter that changes whenever a new leader or in-sync set of any group becomes known."""
+        """A counter that changes whenever a new leader or in-sync set of any Raft group becomes known."""
         return self._leading.news
 
     def unwritten(self) -> list[Replica]:
@@ -225,14 +230,14 @@ class ReplicaManager:
         return behind
 
     def leadership(self, group_id: GroupId) -> PartitionLeader | None:
-        """Return the leader state of a group, or None if this node does not lead it."""
+        """Return the leader state of a Raft group, or None if this node does not lead it."""
         return group.leadership if (group := self._hosted.get(group_id)) else None
 
     def create(
         self, group_id: GroupId, membership: Membership, eager: bool, is_new: bool = False,
         kind: TopicKind = TopicKind.RECORDS,
     ) -> Replica:  # fmt: skip
-        """Create a replica with the group's initial configuration.
+        """Create a replica with the Raft group's initial configuration.
 
         ``eager`` marks the preferred leader. ``is_new`` means that this disk has certainly never held a replica of the
         group. Otherwise it may have, if it has lost rows.
@@ -250,14 +255,15 @@ class ReplicaManager:
 
     def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
         """Remove a replica and its data. If the Raft group continues on other nodes (``lives_on``), calls are still
-        forwarded to its leader, and a tombstone preserves the replica's term."""
+        forwarded to its leader, and a tombstone on disk preserves the replica's term.
+        """
         group = self._remove(group_id)
         if lives_on:
             self.tombstones.left(group_id, group.node.term)
         self.write([DropReplica(group_id, generation) for generation in group.generations], must_sync=True)
 
     def forget(self, deleted: Collection[GroupId]) -> None:
-        """Forget the leaders and the replica tombstones of deleted groups."""
+        """Forget the leaders and the replica tombstones of deleted Raft groups."""
         self.tombstones.forget(deleted)
         for group_id in deleted:
             self.leaders.pop(group_id, None)
@@ -297,7 +303,7 @@ class ReplicaManager:
     # -- one pass --------------------------------------------------------------------------------------------------
 
     def touch(self, group_id: GroupId) -> None:
-        """Schedule a Raft group for processing in the next round."""
+        """Schedule a Raft group for the replica manager's next processing pass."""
         if group_id in self._hosted:
             self._touch(group_id)
 
@@ -346,8 +352,8 @@ class ReplicaManager:
         return (None if outbox.round.is_empty else outbox.round), outbox.reads
 
     def persisted(self, done: Round) -> None:
-        """Report that the write batch `done` and all earlier ones are on disk, and synced if they had to be. This sends
-        the Raft replies that waited for them.
+        """Report that the batch of disk writes `done` and all earlier ones are on disk, and synced if they had to be.
+        This sends the Raft replies that waited for them.
         """
         generations: dict[GroupId, Generation] = {}
         for mark in done.marks:
@@ -383,7 +389,9 @@ class ReplicaManager:
             self._touch(result.order.group)
 
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
-        """Report that a read requested by ``round`` failed. Return True if the replica was halted as a result."""
+        """Report that a disk read of a replica's log entries failed. Return True if the replica was halted as a
+        result.
+        """
         if (group := self._hosted.get(order.group)) is None or group.generation != order.generation:
             return False
         self._touch(order.group)
@@ -510,8 +518,9 @@ class ReplicaManager:
         self._rearm()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which groups
-        this node leads."""
+        """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which Raft
+        groups this node leads.
+        """
         self.heartbeats.reached(node)
         if channel is Channel.RAFT:
             self.adaptive_timeout.connected(node)
@@ -570,7 +579,9 @@ class ReplicaManager:
         self.events.group_progressed(replica)
 
     def campaign_allowed(self, replica: Replica) -> bool:
-        """Return whether `replica` may request votes now. If not, the limiter of concurrent elections decides when."""
+        """Return whether `replica` may request votes now. If not, its election is delayed, for example because too many
+        are running on this node.
+        """
         return self.elections.campaign_allowed(replica, self._clock.tick())
 
     def wall_ms(self, now: Tick) -> int:
@@ -582,7 +593,7 @@ class ReplicaManager:
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
 
     def _refresh(self, replica: Replica, now: Tick) -> None:
-        """Recheck the in-sync set of a group that this node leads."""
+        """Recheck the in-sync set of a Raft group that this node leads."""
         self._leading.tick(replica, now)
         if self._leading.untold:
             self._wake()

@@ -27,7 +27,7 @@ def missing(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list
 
 
 def no_leader(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId], int]) -> NoLeader:
-    """Return the error for a group without a leader. `what` names its partition or the controller."""
+    """Return the error for a Raft group without a leader. `what` names its partition or the controller."""
     nodes = sorted(set(voters))
     down = missing(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
     if not down:
@@ -44,7 +44,7 @@ def listed(nodes: Sequence[NodeId]) -> str:
 
 @frozen
 class Configuration:
-    """A group's configuration and the progress of its members, as the leader knows them."""
+    """A Raft group's configuration and the progress of its members, as the leader knows them."""
 
     membership: Membership
     index: LogIndex
@@ -59,7 +59,7 @@ class Configuration:
 
 
 def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Configuration:
-    """Return the configuration of a group that this node leads. Raises NotLeader."""
+    """Return the configuration of a Raft group that this node leads. Raises NotLeader."""
     group = replicas.group(group_id)
     leadership = replicas.leadership(group_id)
     if group is None or leadership is None or not group.is_leader or not leadership.current:

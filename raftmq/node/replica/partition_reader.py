@@ -44,7 +44,7 @@ def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
 
 
 def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
-    """Return the local replica if it leads the group. Raises NotLeader otherwise."""
+    """Return the local replica if it leads the Raft group. Raises NotLeader otherwise."""
     group = replicas.group(group_id)
     if group is None or not group.is_leader:
         raise NotLeader("this node does not lead the partition")
@@ -52,8 +52,9 @@ def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
 
 
 async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
-    """Return the local replica if it leads the group, after waiting until a new leader can serve requests. Raises
-    NoLeader after `deadline`."""
+    """Return the local replica if it leads the Raft group, after waiting until a new leader can serve requests. Raises
+    NoLeader after `deadline`.
+    """
     while not (group := led(replicas, group_id)).can_serve():
         serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         replicas.barriers.when_serving(group, partial(complete_future, serving))
@@ -211,8 +212,8 @@ class PartitionReader:
         deadline: Tick,
         sight: Visibility,
     ) -> Fetched:
-        """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed.
-        ``hold`` returns the replica, and raises if it must not serve the read.
+        """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed. The
+        callback ``hold`` returns the replica, and raises if it must not serve the read.
 
         Filtered batches do not count. The reader gets what follows them, or nothing if nothing does.
         """

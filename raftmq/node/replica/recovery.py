@@ -44,7 +44,9 @@ class ReplicaOpener:
     now: Tick
 
     def open(self, row: ReplicaRow) -> Replica:
-        """Open the replica of `row` as it was when its process ended. Raises StorageError if the log is damaged."""
+        """Open the replica that the stored metadata `row` describes, as it was when its process ended. Raises
+        StorageError if the log is damaged.
+        """
         machine = _machine(row, self.store)
         log = _scan(row, self.store, machine.applied_index)
         return self._assemble(row, machine, log)
@@ -118,8 +120,9 @@ def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
 
 def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     """Scan all entry headers of a stored log once, and verify its running checksum. Return the first index of each
-    term, the last header, the size summaries (extents) up to index `applied`, and the summary of the compacted
-    segment."""
+    term, the last header, the size summaries of its ranges up to index `applied`, and the summary of the compacted
+    segment.
+    """
     extents = Extents()
     runs: list[tuple[Term, LogIndex]] = []
     last: LogEntry | None = None
@@ -148,7 +151,7 @@ KEY = "departed"
 
 
 class ReplicaTombstones:
-    """Remembers the terms of replicas that were removed from this disk, for as long as their groups exist.
+    """Remembers the terms of replicas that were removed from this disk, for as long as their Raft groups exist.
 
     Members are identified by node and disk, so peers cannot tell a recreated replica from the one that was removed from
     this disk. But it starts empty. A member that missed the configuration change still counts it as a voter: that
@@ -163,7 +166,7 @@ class ReplicaTombstones:
     """
 
     def __init__(self, store: Store, owner: ReplicaManager) -> None:
-        """Load the tombstones. Raises StorageError if their row cannot be read."""
+        """Load the tombstones. Raises StorageError if their stored list cannot be read."""
         self._owner = owner
         self._terms: dict[GroupId, Term] = {}
         row = store.node_value(KEY)
@@ -176,7 +179,7 @@ class ReplicaTombstones:
         self._terms = {GroupId(each.group): Term(each.term) for each in message.replicas}
 
     def term(self, group: GroupId) -> Term | None:
-        """Return the last term of the group's removed replica, or None if there was none."""
+        """Return the last term of the Raft group's removed replica, or None if there was none."""
         return self._terms.get(group)
 
     @property
@@ -194,7 +197,7 @@ class ReplicaTombstones:
         self._put()
 
     def forget(self, groups: Iterable[GroupId]) -> None:
-        """Drop the tombstones of deleted groups."""
+        """Drop the tombstones of deleted Raft groups."""
         if [group for group in groups if self._terms.pop(group, None) is not None]:
             self._put()
 
@@ -206,7 +209,7 @@ class ReplicaTombstones:
 
 
 class ReplicaRebuilder:
-    """Replaces a damaged replica with an empty one that is marked as suspect, and keeps the damaged data until the
+    """Replaces a damaged replica with an empty one that may not vote yet, and keeps the damaged data until the
     replacement has caught up.
 
         damaged generation   |== what can still be read ==|x|====|   kept ............................ dropped
@@ -290,7 +293,7 @@ class SurvivingReplica:
 
 
 class RecoveryParticipant:
-    """Carries out this node's steps in the recovery of groups that have lost their quorum.
+    """Carries out this node's steps in the recovery of Raft groups that have lost their quorum.
 
     ``raft/forced_reconfiguration.py`` describes the steps and why they are safe, and ``controller/recovery.py`` makes
     the decisions. There is one instance per node. Its methods raise PreconditionFailed if a replica is not in the state
@@ -302,8 +305,8 @@ class RecoveryParticipant:
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
         """Run step 1 of recovery from a lost quorum (``RaftNode.stand_back``): the local replicas of these Raft groups
-        become followers in the given terms, and stop voting (become suspect). `durable` is called once all of them have
-        persisted this."""
+        become followers in the given terms, and stop voting. `durable` is called once all of them have persisted this.
+        """
         for group_id, term in sorted(terms.items()):
             self._do(group_id, lambda group, term=term: group.node.stand_back(term, now))  # type: ignore[misc]
         self._owner.write([], durable, must_sync=True)
@@ -311,8 +314,9 @@ class RecoveryParticipant:
     def lead_alone(
         self, groups: Mapping[GroupId, tuple[Term, frozenset[ReplicaId]]], now: Tick, durable: Callable[[], None]
     ) -> None:
-        """Run step 2 of quorum recovery: make the local replica the leader and only voter of each of these groups, with
-        the given term and learners."""
+        """Run step 2 of quorum recovery: make the local replica the leader and only voter of each of these Raft groups,
+        with the given term and learners.
+        """
         for group_id, (term, learners) in sorted(groups.items()):
             self._do(
                 group_id,

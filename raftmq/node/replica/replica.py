@@ -1,4 +1,4 @@
-"""One replica: it connects a group's Raft core to its log, its state machine and its waiting producers.
+"""One replica: it connects a Raft group's consensus core to its log, its state machine and its waiting producers.
 
 The replica's processing loop, called the *pump*, is fully synchronous. Inputs (messages, proposals, ticks, completed
 syncs and reads) change its state, and ``advance`` then turns the core's output into writes, messages and reads. The
@@ -119,7 +119,7 @@ class Replica:
     # -- inputs ----------------------------------------------------------------------------------------------------
 
     def step(self, message: Message, now: Tick) -> None:
-        """Process a message from another replica of this group."""
+        """Process a message from another replica of this Raft group."""
         if self.is_out_of_service:
             return
         try:
@@ -166,8 +166,9 @@ class Replica:
         self._read_back.done(order, entries)
 
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
-        """Handle a failed read. The entries may have been trimmed, or the read is retried once. Return True if it
-        failed twice, which halts the replica as damaged."""
+        """Handle a failed read of log entries. It is ignored if retention has deleted them, and otherwise retried once.
+        Return True if it failed twice, which halts the replica as damaged.
+        """
         if not self._read_back.failed(order):
             return False
         if order.first < self.row.raft_start or order.first != self._failed_read:
@@ -180,7 +181,7 @@ class Replica:
 
     @property
     def generations(self) -> list[Generation]:
-        """The ids (generations) of all copies of this replica's data on this disk."""
+        """The ids of all copies of this replica's data on this disk. A snapshot install or a rebuild adds a copy."""
         known = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
         return sorted(generation for generation in known if generation is not None)
 
@@ -221,9 +222,9 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """The time on the log's clock at which this leader's term began, if the log may be missing time that passed
-        before then, as after a restart. Otherwise it is None. It decides when an idle log gets an entry that records
-        the time.
+        """The monotonic log timestamp at which this leader's term began, if the log's timestamps may be missing time
+        that passed before then, as after a restart. Otherwise it is None. It decides when an idle log gets a timestamp
+        entry.
         """
         return self._end.checkpoints_from
 
@@ -299,7 +300,8 @@ class Replica:
         self._owner.progressed(self)
 
     def apply_committed(self, outbox: RoundOutput) -> bool:
-        """Apply the entries that the last input has committed without waiting for a round, and return whether any were.
+        """Apply newly committed entries at once, without waiting for the replica manager's next pass, and return
+        whether there were any.
 
         This is safe if the Raft core has no pending output: the entry cache then holds exactly the core's log. With
         pending output, a truncation may still have to be made, so the entries are left to ``advance``. So are entries
@@ -317,8 +319,9 @@ class Replica:
         return True
 
     def halt(self, reason: str, is_damaged: bool = False) -> None:
-        """Stop taking part in the group. `is_damaged` means that its stored data is unreadable, so the manager may
-        rebuild it."""
+        """Stop taking part in the Raft group. `is_damaged` means that its stored data is unreadable, so the manager may
+        rebuild it.
+        """
         self.halted, self.is_damaged, self.is_out_of_service = reason, is_damaged, True
         self._fail_commands(f"partition halted: {reason}")
         self._owner.leadership_changed(self)
@@ -408,7 +411,9 @@ class Replica:
         return TruncateFrom(self.generation, index, first.base_offset)
 
     def _note_row(self, ready: Ready, outbox: RoundOutput) -> None:
-        """Update the replica's stored metadata if its hard state, configurations or suspect flag have changed."""
+        """Update the replica's stored metadata if its Raft hard state, configurations or ``suspect`` flag (it may have
+        lost data) have changed.
+        """
         commit = self._safe_commit(ready.committed_to)
         before, changed = self.row, row_after_ready(self.row, ready, commit)
         if changed is not before:

@@ -242,7 +242,7 @@ class Replication:
 
 
 def _for_core(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:
-    """Return `entries` as the Raft core sees them, and their total size in bytes."""
+    """Convert stored log entries to the Raft core's ``Entry`` type, and return them with their total size in bytes."""
     wrapped, total = [], 0
     for entry in entries:
         membership = decode_membership(entry.inline) if entry.kind is EntryKind.MEMBERSHIP else None

@@ -54,7 +54,8 @@ def fresh_row(
 
 def may_rebuild(row: ReplicaRow, me: ReplicaId) -> bool:
     """Return whether a damaged replica may be rebuilt, which requires the other voters to be a majority without `me`.
-    Otherwise no leader could ever clear its suspect state."""
+    Otherwise no leader could be elected to bring it up to date, because it may not vote until then.
+    """
     _, membership = row.memberships[-1]
     both = [voters for voters in (membership.voters, membership.outgoing) if voters]
     return all(2 * len(voters - {me}) > len(voters) for voters in both)
@@ -83,8 +84,10 @@ def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, li
 
 
 def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaRow:
-    """Return the replica's metadata with the hard state, suspect flag and configurations from `ready`, or `row` itself
-    if nothing changes. It keeps the newest configuration at or below `commit`, and all later ones."""
+    """Return the replica's metadata with the hard state, configurations and ``suspect`` flag (it may have lost data)
+    from the Raft core's output `ready`, or `row` itself if nothing changes. It keeps the newest configuration at or
+    below `commit`, and all later ones.
+    """
     memberships = list(row.memberships)
     if ready.truncate_from is not None:
         memberships = [pair for pair in memberships if pair[0] < ready.truncate_from]

@@ -66,7 +66,7 @@ class HiddenOffsets:
         self._merge_at = MERGE_EVERY
 
     def __len__(self) -> int:
-        """Return the number of ranges of hidden offsets in memory."""
+        """Return the number of ranges of undeliverable offsets in memory."""
         return len(self._runs)
 
     def add(self, entry: LogEntry) -> None:
@@ -88,37 +88,41 @@ class HiddenOffsets:
             batches.append(batches.pop().joined(run) if batches and batches[-1].end == run.first else run)
 
     def drop_below(self, offset: int) -> None:
-        """Forget the ranges of hidden offsets that end at or before `offset`, where the log now begins."""
+        """Forget the ranges of undeliverable offsets that end at or before `offset`, where the log now begins."""
         del self._runs[: bisect_right(self._runs, offset, key=_END)]
 
     def visible(self, first: int, end: int) -> int:
-        """Return the number of visible records in [`first`, `end`)."""
+        """Return the number of records in [`first`, `end`) that consumers can receive."""
         return end - first - self.between(first, end)[0]
 
     def between(self, first: int, end: int) -> tuple[int, int]:
-        """Return the number of hidden offsets in [`first`, `end`), and their size in bytes."""
+        """Return the number of offsets in [`first`, `end`) that consumers never receive, and their size in bytes."""
         if not self._runs or first >= end:
             return 0, 0
         (records_before, size_before), (records, size) = self._before(first), self._before(end)
         return records - records_before, size - size_before
 
     def skip(self, offset: int) -> int:
-        """Return `offset`, or the end of the range that contains it if all offsets in that range are hidden."""
+        """Return `offset`, or the end of the range that contains it if consumers never receive any offset in that
+        range.
+        """
         at = bisect_right(self._runs, offset, key=_END)
         if at < len(self._runs) and (run := self._runs[at]).first <= offset and not run.visible:
             return run.end
         return offset
 
     def _before(self, offset: int) -> tuple[int, int]:
-        """Return the cumulative count and size of the hidden offsets before `offset`. In a range that mixes hidden and
-        visible offsets, the hidden ones are assumed to come first."""
+        """Return the cumulative count and size of the undeliverable offsets before `offset`. In a range that mixes
+        undeliverable and deliverable offsets, the undeliverable ones are assumed to come first.
+        """
         run = self._runs[min(bisect_right(self._runs, offset, key=_END), len(self._runs) - 1)]
         records = max(0, min(offset - run.first, run.records))
         return run.records_before + records, run.size_before + run.size * records // run.records
 
     def _insert(self, new: list[_Run]) -> None:
-        """Add ranges of hidden offsets, given in ascending order. The ranges of an aborted transaction may lie between
-        existing ranges, but not inside one."""
+        """Add ranges of undeliverable offsets, given in ascending order. The ranges of an aborted transaction may lie
+        between existing ranges, but not inside one.
+        """
         runs = self._runs
         at = bisect_right(runs, new[0].first, key=_END)
         later, runs[at:] = runs[at:], []
@@ -133,8 +137,8 @@ class HiddenOffsets:
             self._merge()
 
     def _merge(self) -> None:
-        """Save memory by merging neighbouring ranges of hidden offsets, at a small loss of precision. Ranges from the
-        first open transaction on stay separate, because records there may still be aborted.
+        """Save memory by merging neighbouring ranges of undeliverable offsets, at a small loss of precision. Ranges
+        from the first open transaction on stay separate, because records there may still be aborted.
         """
         first, *others = self._runs
         decided = min((batches[0].first for batches in self._open.values()), default=self._runs[-1].end)

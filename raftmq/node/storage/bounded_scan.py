@@ -1,4 +1,4 @@
-"""A RocksDB range scan that never holds the GIL for long, however many deleted rows lie between the live ones.
+"""A RocksDB range scan that never holds the GIL for long, however many deleted keys lie between the live ones.
 
 RocksDB steps over deleted rows one by one until it has compacted them away, and the binding holds the GIL for a whole
 ``seek`` or ``next``. Rewriting the keys of a compacted topic leaves long runs of such rows. The cursors here give up
@@ -20,7 +20,7 @@ _WINDOW_KEY_BYTES = 17
 
 
 def bounded_scan(database: Database, family: Family, begin: bytes, end: bytes) -> Iterator[Row]:
-    """Yield the rows in [`begin`, `end`) in key order. Raises StorageError.
+    """Yield the key-value pairs in [`begin`, `end`) in key order. Raises StorageError.
 
     The rows are a snapshot taken by this call, up to the first long run of deleted rows. Later rows may be newer.
     """

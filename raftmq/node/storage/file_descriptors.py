@@ -1,4 +1,4 @@
-"""Divides the process's file descriptor limit between the store, peers and clients.
+"""Divides the process's file descriptor limit between RocksDB, peers and clients.
 
 A store that cannot open a file any more stops the node. So RocksDB gets a fixed number of files and closes the least
 recently used ones, and client connections are rejected before they can take the store's share::

@@ -1,4 +1,6 @@
-"""Integrity checks that both stores apply to reads, so that the in-memory store is no more lenient than the disk."""
+"""Integrity checks that both the RocksDB store and the in-memory store apply to reads, so that the simulator is no more
+lenient than a real disk.
+"""
 
 from __future__ import annotations
 

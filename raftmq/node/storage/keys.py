@@ -84,18 +84,18 @@ def value_number(value: bytes) -> int:
 
 
 def generation_range(generation: Generation) -> tuple[bytes, bytes]:
-    """Return the bounds [begin, end) of all keys of one copy (generation) of a replica's data."""
+    """Return the bounds [begin, end) of all keys of one stored copy of a replica's data."""
     assert 0 <= generation <= GENERATION_MAX, f"generation {generation} is out of range"
     return _ONE.pack(generation), _ONE.pack(generation + 1)
 
 
 def group_key(group: GroupId) -> bytes:
-    """Build the key of a group's row in the ``raft`` column family."""
+    """Build the key of a Raft group's replica metadata in the ``raft`` column family."""
     return _ONE.pack(group)
 
 
 def key_group(key: bytes) -> GroupId:
-    """Return the group id in a key of the ``raft`` column family. Raises StorageError."""
+    """Return the Raft group id in a key of the ``raft`` column family. Raises StorageError."""
     return GroupId(value_number(key))
 
 
@@ -128,7 +128,9 @@ def held_key(generation: Generation, key: bytes) -> bytes:
 
 
 def held_suffix(key: bytes) -> bytes:
-    """Return a compacted segment key (``held`` column family) without its generation prefix."""
+    """Return a key of a compacted segment (``held`` column family) without its prefix, the id of the replica's stored
+    data.
+    """
     return key[_ONE.size :]
 
 

@@ -156,7 +156,7 @@ def _whole(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[L
 
 
 def _payload(payloads: Cursor, key: bytes) -> bytes:
-    """Return the batch payload stored under `key`, or raise StorageError. It must be the cursor's next row, because
+    """Return the batch payload stored under `key`, or raise StorageError. It must be the cursor's next value, because
     payloads are stored in the order of their log entries.
     """
     row = payloads.next()

@@ -1,5 +1,5 @@
-"""Detects at start-up that a disk has lost synced writes, and marks its replicas as suspect so that they do not vote
-until they have caught up. The RocksDB store and the in-memory store both use it.
+"""Detects at start-up that a disk has lost synced writes, and flags its replicas as possibly missing data (``suspect``)
+so that they do not vote until they have caught up. The RocksDB store and the in-memory store both use it.
 
 An open that finds a loss takes these steps, and a crash at any point is safe:
 
@@ -55,7 +55,8 @@ class Suspicion:
 def suspect(
     rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known: Term = Term(0)
 ) -> Suspicion:
-    """Return the replicas' metadata with the suspect flag set, and the record that synced writes were lost.
+    """Return the replicas' metadata flagged as possibly missing data (``suspect``), and the record that synced writes
+    were lost.
 
     `mark` is None if the marker is unreadable or knows nothing of this loss. `before` is an earlier loss, and `known`
     is a term that other nodes report this disk may have reached.

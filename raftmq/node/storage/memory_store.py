@@ -46,7 +46,7 @@ from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 @dataclass(slots=True)
 class MemoryLog:
-    """The in-memory log of one copy (generation) of a replica. ``batches`` are its data entries."""
+    """The in-memory log of one stored copy of a replica's data. ``batches`` are its data entries."""
 
     entries: list[LogEntry] = field(default_factory=list)
     batches: list[LogEntry] = field(default_factory=list)
@@ -196,7 +196,7 @@ class Disk:
         return replace(self, base=self.base.copy(), journal=journal, sequence=sequence, damaged=set(self.damaged))
 
     def node_value(self, name: str) -> bytes | None:
-        """Return the durable value of a row of the ``node`` family."""
+        """Return the durable value of a key in the ``node`` column family."""
         for ops in reversed(self.journal[: self.synced]):
             for op in ops:
                 if isinstance(op, PutNode) and op.name == name:
@@ -318,7 +318,9 @@ class MemoryStore:
 
     @property
     def unmarked(self) -> int:
-        """Number of synced batches that are newer than the sync checkpoint. Their loss cannot be detected."""
+        """Number of synced batches that are newer than the sync checkpoint, the file that records the last synced
+        write. Their loss cannot be detected.
+        """
         disk = self._disk
         return disk.sequence - (len(disk.journal) - disk.synced) - disk.mark.sequence
 

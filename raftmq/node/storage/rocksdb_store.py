@@ -165,7 +165,7 @@ class RocksStore(StoredLogs):
             self._database.flush(family)
 
     def reclaim(self, spare: int) -> None:
-        """Return the space of deleted rows to the file system.
+        """Return the space of deleted data to the file system.
 
         This takes seconds, runs on its own thread beside reads and writes, and uses up to `spare` more bytes before it
         frees any. Raises StorageError, or StorageExhausted if there is not enough space to start; try again later then.

@@ -99,12 +99,13 @@ class Batch:
 
 
 class TooManySkips(StorageError):
-    """A cursor has met more deleted rows in one step than its limit allows, and cannot continue."""
+    """A cursor has met more deleted keys in one step than its limit allows, and cannot continue."""
 
 
 class Cursor:
-    """Iterates over the rows of one key range, forwards or backwards, as of the cursor's creation. `skips_max` limits
-    the deleted rows that one step may pass; 0 means no limit."""
+    """Iterates over the key-value pairs of one key range, forwards or backwards, as of the cursor's creation.
+    `skips_max` limits the deleted keys that one step may pass; 0 means no limit.
+    """
 
     def __init__(
         self,
@@ -129,7 +130,7 @@ class Cursor:
         """Where the next step seeks to, or None to advance one row. Seeking is deferred because it reads the value."""
 
     def next(self) -> Row | None:
-        """Return the next row, or None at the end. Raises StorageError."""
+        """Return the next key-value pair, or None at the end. Raises StorageError."""
         with self._gate:
             if self._iterator is None:
                 raise StorageError("the store was closed during a scan")
@@ -143,7 +144,7 @@ class Cursor:
                 raise storage_error("a scan failed", error) from error
 
     def seek(self, key: bytes) -> None:
-        """Go on with the first row at or after `key`."""
+        """Continue with the first key at or after `key`."""
         assert self._begin <= key
         assert not self._backwards
         self._target = key
@@ -283,8 +284,9 @@ class Database:
             raise self.fail("a sync failed", error) from error
 
     def flush(self, family: Family) -> None:
-        """Move a family's rows from the write-ahead log to table files, durably. Raises StorageError, or
-        StorageExhausted, after which nothing has changed."""
+        """Move a column family's data from the write-ahead log to table files, durably. Raises StorageError, or
+        StorageExhausted, after which nothing has changed.
+        """
         self.check()
         try:
             self._tables[family].flush()
@@ -292,8 +294,8 @@ class Database:
             raise self._unfinished(f"a flush of {family} failed", error) from error
 
     def compact(self, family: Family, spare: int) -> None:
-        """Rewrite a family's files without the deleted rows. Other threads keep running. Raises the same errors as
-        ``flush``.
+        """Rewrite a column family's files without the deleted keys. Other threads keep running. Raises the same errors
+        as ``flush``.
 
         A blob file is removed only when none of its values is live. To that end, up to `spare` bytes of live values may
         be copied out of the oldest blob files before any of them is removed.
@@ -315,7 +317,7 @@ class Database:
 
     @property
     def unflushed_bytes(self) -> int:
-        """An upper bound on what flushing all families would write."""
+        """An upper bound on what flushing all column families would write."""
         self.check()
         return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
 
@@ -370,13 +372,13 @@ class Database:
         return values
 
     def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
-        """Return a cursor over the current rows of a range. The caller must pass it to ``release``."""
+        """Return a cursor over the current key-value pairs of a key range. The caller must pass it to ``release``."""
         with self._gate:
             return self._cursor(family, begin, end, skips_max=skips_max)
 
     @contextmanager
     def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
-        """Provide a cursor over the current rows of a range for the duration of a block."""
+        """Provide a cursor over the current key-value pairs of a key range for the duration of a block."""
         with self._gate:
             cursor = self._cursor(family, begin, end, backwards=backwards)
         try:
@@ -425,7 +427,7 @@ class Database:
     # -- closing -----------------------------------------------------------------------------------------------
 
     def close(self, *, flush: bool = True) -> None:
-        """Flush every family, release every handle and close the database. After a failure, nothing is flushed.
+        """Flush every column family, release every handle and close the database. After a failure, nothing is flushed.
 
         This is idempotent. Raises StorageError if a flush fails; the database is closed all the same.
         """
@@ -439,7 +441,7 @@ class Database:
             self._let_go()
 
     def _let_go(self) -> None:
-        """Release all handles. The families' tables are dropped, not closed, because closing one flushes it."""
+        """Release all handles. The column family objects are dropped, not closed, because closing one flushes it."""
         with self._gate:
             self._closed = True
             for cursor in self._cursors:

@@ -1,4 +1,4 @@
-"""Encodes the stored values other than log entries: replica rows, the disk's identity, and the offset index.
+"""Encodes the stored values other than log entries: replica metadata, the disk's identity, and the offset index.
 
 Every decoder raises StorageError, and nothing else, on bytes that it did not write.
 """
@@ -29,7 +29,7 @@ from raftmq.node.io_interfaces import Anchor, LostTail, ReplicaRow, StorageError
 
 
 class UnknownFormat(StorageError):
-    """A row appears intact, but has a format version that this release does not know."""
+    """A stored value appears intact, but has a format version that this release does not know."""
 
 
 REPLICA_FORMAT = 1
@@ -74,7 +74,9 @@ def encode_replica(row: ReplicaRow) -> bytes:
 
 
 def decode_replica(value: bytes) -> ReplicaRow:
-    """Decode a row of the ``raft`` column family. Raises StorageError if it is damaged or has an unknown format."""
+    """Decode a replica's metadata from the ``raft`` column family. Raises StorageError if it is damaged or has an
+    unknown format.
+    """
     try:
         message = parse_strictly(storage_pb2.ReplicaRow, value)
     except ValueError as error:
@@ -178,7 +180,7 @@ def encode_offset(entry: LogEntry) -> bytes:
 
 
 def decode_offset(value: bytes) -> OffsetRow:
-    """Decode a row of the ``offsets`` column family. Raises StorageError."""
+    """Decode an offset index entry from the ``offsets`` column family. Raises StorageError."""
     if len(value) < _OFFSET.size + _CRC.size:
         raise StorageError(f"an offset index row of {len(value)} bytes is too short")
     body = value[: -_CRC.size]
@@ -222,7 +224,7 @@ def encode_identity(identity: DiskIdentity) -> bytes:
 
 
 def decode_identity(value: bytes) -> DiskIdentity:
-    """Decode the store's identity row. Raises StorageError if it is damaged or has an unknown format."""
+    """Decode the stored identity of a data directory. Raises StorageError if it is damaged or has an unknown format."""
     if len(value) >= 2 and (fmt := int.from_bytes(value[:2], "big")) != STORE_FORMAT:
         raise UnknownFormat(
             f"the data directory has format {fmt}, but this version reads {STORE_FORMAT}: "

@@ -150,8 +150,9 @@ def _read_raft_state(database: Database, directory: DataDirectory, disk: DiskIde
 
 
 def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
-    """Mark every replica as possibly having lost writes (``interfaces.Store.suspect_all``), and write `rows` to the
-    ``node`` column family."""
+    """Mark every replica as possibly having lost writes (``interfaces.Store.suspect_all``), and write the key-value
+    pairs `rows` to the ``node`` column family.
+    """
     value = database.get(Family.NODE, IDENTITY_KEY)
     assert value is not None, "an open database knows whose it is"
     before = decode_identity(value)
@@ -161,7 +162,7 @@ def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dic
 
 
 def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes, bytes]) -> None:
-    """Write replica rows and `node` family rows durably, in one batch."""
+    """Write replica metadata and key-value pairs of the ``node`` column family durably, in one batch."""
     batch = database.batch()
     for row in replicas:
         batch.put(Family.RAFT, group_key(row.group), encode_replica(row))
@@ -189,7 +190,7 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, fo
 
 
 def found(path: Path, store_id: StoreId) -> None:
-    """Begin to initialise a new data directory at `path` with a given store id. The next open completes the
+    """Begin to initialise a new data directory at `path` with a given disk id, `store_id`. The next open completes the
     initialisation.
 
     No other disk may ever have had this id, because votes and acknowledgements are counted by it. Raises StorageRefused

@@ -38,8 +38,8 @@ class MarkerLost(Exception):
 
 
 class MarkerRecord(NamedTuple):
-    """One record (mark) in the sync checkpoint file, which says how much of the database was synced. The marks of one
-    disk are ordered, and a later one compares as greater.
+    """One record in the sync checkpoint file, which says how much of the database was synced. The records of one disk
+    are ordered, and a later one compares as greater.
 
     ``groups`` is one more than the highest group that ever had a replica on this disk, or 0 if there was none.
     """
@@ -65,7 +65,7 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 
 
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
-    """Decode one slot of the sync checkpoint file. Raises MarkerLost if it does not start with an intact mark."""
+    """Decode one slot of the sync checkpoint file. Raises MarkerLost if it does not start with an intact record."""
     if len(slot) < _SLOT.size + _CRC.size:
         raise MarkerLost(f"a record in the sync checkpoint file is too short, at {len(slot)} bytes")
     body = slot[: _SLOT.size]

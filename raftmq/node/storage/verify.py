@@ -223,7 +223,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
 
 
 def _generations(database: Database, family: Family) -> Iterator[int]:
-    """Yield the ids (generations) of the replica data that the column family `family` holds."""
+    """Yield the ids of the copies of replica data that the column family `family` holds."""
     begin, end = generation_range(Generation(0))[0], generation_range(Generation(GENERATION_MAX))[1]
     with database.scan(family, begin, end) as cursor:
         while (row := cursor.next()) is not None:

@@ -61,7 +61,7 @@ class LogReport:
 
 
 def check_replica(database: Database, row: ReplicaRow) -> LogReport:
-    """Read and verify all stored data of the replica that `row` describes."""
+    """Read and verify all stored data of the replica whose metadata is `row`."""
     report = LogReport(
         row.group, row.generation, row.suspect, row.raft_start, row.raft_start, row.anchor.offset, row.anchor.offset
     )
@@ -88,8 +88,9 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
 
 
 class _CompanionRows:
-    """Iterates over the payload or index rows that belong to a log's entries. The caller takes them in key order, and
-    any row that it skips is reported as having no log entry."""
+    """Iterates over the stored payloads or index entries that belong to a log's entries. The caller takes them in key
+    order, and any that it skips is reported as having no log entry.
+    """
 
     def __init__(self, cursor: Cursor, surplus: Callable[[bytes, bytes], None]) -> None:
         self._cursor = cursor
@@ -97,7 +98,7 @@ class _CompanionRows:
         self._next = cursor.next()
 
     def take(self, key: bytes) -> bytes | None:
-        """Return the value at `key`, or None. Skipped rows are reported as surplus."""
+        """Return the value at `key`, or None. Skipped keys are reported as having no log entry."""
         while self._next is not None and self._next[0] < key:
             self._skip()
         if self._next is None or self._next[0] != key:
@@ -107,7 +108,7 @@ class _CompanionRows:
         return value
 
     def drain(self) -> None:
-        """Report all remaining rows as surplus."""
+        """Report all remaining keys as having no log entry."""
         while self._next is not None:
             self._skip()
 
@@ -136,8 +137,9 @@ class _Check:
     # -- the log -----------------------------------------------------------------------------------------------------
 
     def log(self) -> None:
-        """Check every log entry with its payload and index rows. Raises StorageError if a column family cannot be read
-        to its end."""
+        """Check every log entry with its payload and index entries. Raises StorageError if a column family cannot be
+        read to its end.
+        """
         generation, report = self._row.generation, self._report
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
@@ -264,7 +266,7 @@ class _Check:
     # -- derived state -----------------------------------------------------------------------------------------------
 
     def state(self) -> None:
-        """Check that the stored derived state matches the log. Raises StorageError."""
+        """Check that the persisted state machine state matches the log. Raises StorageError."""
         report, last = self._report, self._last
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:

@@ -1,4 +1,4 @@
-"""Translates write operations into RocksDB rows.
+"""Translates write operations into RocksDB puts and deletes.
 
 A batch may truncate a log that it has appended to, and append again. RocksDB would apply that in order, but what has to
 be deleted from the time index depends on what the log holds at that point, and a batch cannot be read. So the

@@ -48,7 +48,9 @@ _log = structlog.get_logger(__name__)
 
 
 class CompactionState:
-    """The event loop's view of one replica's compacted segment and of the compaction step in progress."""
+    """The progress of log compaction in one replica: the summary of its compacted segment and the step in progress. It
+    is used on the event loop's thread.
+    """
 
     def __init__(self, segment: SegmentRow | None) -> None:
         self.segment = segment
@@ -97,7 +99,9 @@ class CompactionState:
             self._holds -= 1
 
     def withdraw(self) -> None:
-        """Discard the step in progress, because the segment or the start of the log has changed."""
+        """Discard the compaction step in progress, because the compacted segment or the start of the log has
+        changed.
+        """
         self._order = self._made = None
 
     # -- one slice ---------------------------------------------------------------------------------------------------
@@ -162,7 +166,9 @@ class CompactionState:
     # -- the replica's round -----------------------------------------------------------------------------------------
 
     def take(self) -> Slice | None:
-        """Return the compaction result to write to disk in this round, if there is one."""
+        """Return the pending compaction result, if there is one, for the caller to add to the next batch of disk
+        writes.
+        """
         made = self._made
         if made is not None:
             self.withdraw()
@@ -214,7 +220,7 @@ class LogCleaner:
         """Number of slices written or discarded since the process started."""
 
     def look(self, replica: Replica) -> None:
-        """Schedule `replica` for a step if it has compaction work."""
+        """Schedule `replica` for the log cleaner if it has compaction work."""
         if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
             self._wake.set()

@@ -107,8 +107,8 @@ def plan_compaction(
 
 
 def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
-    """Return how many of the oldest ranges of log entries (extents) may be compacted now. They must end by offset
-    `most` and be older than the topic's minimum compaction lag.
+    """Return how many of the oldest ranges of log entries may be compacted now. They must end by offset `most` and be
+    older than the topic's minimum compaction lag.
     """
     end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
     if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
@@ -125,8 +125,9 @@ class Compactor:
     periodically."""
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """Create the compaction policy. `hold` copies records that queue groups still need out of the log (see
-        ``LogMaintenance.hold_before_trim``)."""
+        """Create the compaction policy. The callback `hold` saves a separate copy of the records that work queues
+        (queue groups) still need (see ``LogMaintenance.hold_before_trim``).
+        """
         self.settings: dict[GroupId, Compaction] = {}
         """The settings of the partitions of compacted topics."""
         self.little_ms = LITTLE_MS
@@ -136,7 +137,7 @@ class Compactor:
 
     def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
         """If compaction is due in the partition that `replica` leads, propose a command with the offset to compact up
-        to. Return whether it was proposed. `stamp` holds the current log tick and wall-clock time.
+        to. Return whether it was proposed. `stamp` holds the current monotonic and wall-clock timestamps.
         """
         machine, wanted = replica.machine, self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
@@ -193,8 +194,9 @@ class Compactor:
         return following(target, before, index, gone, wall_ms)
 
     def _most(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
-        """Return the highest offset up to which the log can be compacted. Messages that queue groups have leased or
-        delayed are copied out of the log first, because they would hold back compaction."""
+        """Return the highest offset up to which the log can be compacted. In-flight and delayed messages of work queues
+        (queue groups) are first copied to separate storage, because they would hold back compaction.
+        """
         most, queues = machine.compactable_before(), machine.queues
         if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
             self._hold(group_id, idle)
@@ -203,7 +205,8 @@ class Compactor:
 
 class Expiry:
     """Applies retention to the compacted segments of the partitions that this node leads, for topics that both compact
-    and delete. A segment is older than every log entry, so its records have to be removed first."""
+    and delete. A compacted segment is older than every log entry, so its records have to be removed first.
+    """
 
     INTERVAL_S = 5.0
 
@@ -216,7 +219,7 @@ class Expiry:
         starts there and does not pass the rows of replaced records again."""
 
     async def run(self) -> None:
-        """Check the segments periodically until cancelled."""
+        """Check the compacted segments for expired records periodically until cancelled."""
         while True:
             await next_turn(self.INTERVAL_S)
             led = self._replicas.led.items()

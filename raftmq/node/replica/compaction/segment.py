@@ -159,7 +159,8 @@ class _SliceBuilder:
 
     def with_entries(self) -> Slice:
         """Move the records of the next log entries into the compacted segment. They are first reduced to the latest
-        record per key, so that a frequently written key costs only one change per slice."""
+        record per key, so that a frequently written key costs only one write per compaction step.
+        """
         order = self._order
         moving = _MovedRecords(order)
         last: LogEntry | None = None
@@ -230,7 +231,7 @@ class _SliceBuilder:
     # -- removing tombstones and trimmed records (T and L) -----------------------------------------------------------
 
     def without_deletions(self) -> Slice:
-        """Remove the next tombstones that have been kept long enough."""
+        """Remove the next chunk of expired tombstones from the compacted segment."""
         order = self._order
         found = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
         keys = [KEY + key for _, key in found]
@@ -246,7 +247,7 @@ class _SliceBuilder:
         return self._done(replace(order.segment, deletions_before=reached))
 
     def without_start(self) -> Slice:
-        """Remove the next records below the log start offset."""
+        """Remove the next chunk of records below the log start offset from the compacted segment."""
         order = self._order
         found = self._range(RECORD, order.segment.log_start, order.log_start)
         for offset, value in found:
@@ -304,7 +305,7 @@ class _Place(NamedTuple):
 
 
 class _MovedRecords:
-    """Collects at most ``CHANGES_MAX`` records for a segment from consecutive entries."""
+    """Collects at most ``CHANGES_MAX`` records from consecutive log entries, to be moved into the compacted segment."""
 
     def __init__(self, order: CompactionStep) -> None:
         self.before = order.segment.before
@@ -391,7 +392,8 @@ def read_records(
     *,
     exact_times: bool = False,
 ) -> SegmentRead:
-    """Read batches from `offset` on: from the segment, or from the log up to `end` if the segment ends before `offset`.
+    """Read batches of a compacted partition from `offset` on: from the compacted segment, or from the log up to `end`
+    if the segment ends before `offset`.
 
     Returns at least one batch if there is any, and further ones up to `max_bytes`. Batches of the segment are given
     `term`, the term of the log's first entry. See ``sparse_batches`` for `exact_times`.
@@ -449,8 +451,9 @@ def read_segment_records(
 
 
 def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
-    """Return the offset of the first record in the segment or the log that was appended at `wall_ms` or later, or None
-    if there is none on disk. Raises StorageError."""
+    """Return the offset of the first record in the compacted segment or the log that was appended at `wall_ms` or
+    later, or None if there is none on disk. Raises StorageError.
+    """
     found = _in_segment(store, generation, wall_ms)
     return store.offset_at(generation, wall_ms) if found is None else found
 
@@ -532,8 +535,9 @@ class SegmentStore(Protocol):
 def read_part(
     store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int
 ) -> tuple[tuple[Offset, bytes], ...]:
-    """Return the segment's records from `offset` on, in stored form: at least one if there is any, and further ones up
-    to `max_bytes`. Raises StorageError."""
+    """Return the compacted segment's records from `offset` on, in stored form: at least one if there is any, and
+    further ones up to `max_bytes`. Raises StorageError.
+    """
     found: list[tuple[Offset, bytes]] = []
     size = 0
     for key, value in store.held(generation, record_key(offset), KEY):
@@ -586,8 +590,9 @@ class IncomingSegment:
         return tuple(rows)
 
     def finish(self) -> tuple[bytes, bytes]:
-        """Return the segment's summary after the last record. Raises CorruptEntry if records are missing or
-        different."""
+        """Return the summary of the received compacted segment after its last record. Raises CorruptEntry if records
+        are missing or different.
+        """
         if self._so_far != self.row:
             raise CorruptEntry(
                 f"the received compacted segment does not match its summary: got {self._so_far}, expected {self.row}"

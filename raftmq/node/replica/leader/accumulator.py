@@ -1,4 +1,4 @@
-"""Combines small requests to one partition into a shared log entry."""
+"""Combines small produce requests to one partition into a shared log entry."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class BatchAccumulator:
         return is_first
 
     def drain(self) -> list[PendingAppend]:
-        """Remove and return all requests."""
+        """Remove and return all accumulated produce requests."""
         appends, self._appends = self._appends, []
         self._count = self._bytes = 0
         self.is_urgent, self.deadline, self.look_at = False, None, None

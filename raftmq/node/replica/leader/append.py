@@ -204,7 +204,7 @@ result."""
 
 @dataclass(frozen=True)
 class TopicLimits:
-    """The limits that the settings of a topic and its queue groups place on each append."""
+    """The limits that the settings of a topic and its work queues (queue groups) place on each append."""
 
     min_in_sync: int
     max_batch_bytes: int
@@ -216,7 +216,7 @@ class TopicLimits:
 
     @cached_property
     def is_bounded(self) -> bool:
-        """Whether the partition or one of its queue groups has a backlog limit."""
+        """Whether the partition or one of its work queues (queue groups) has a backlog limit."""
         return bool(self.depth or self.queue_groups)
 
     @cached_property
@@ -304,8 +304,8 @@ class InSyncSet:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing was appended within the allowed replica lag as of the last call of ``floor``, so that a
-        replica must hold the whole log to be in sync.
+        """Whether the log has been idle for longer than the allowed replica lag, so that a replica must hold the whole
+        log to be in sync. This reflects the last call of ``floor``.
         """
         return not self._growth
 
@@ -387,7 +387,7 @@ class Flow:
 
 
 class Traffic:
-    """Traffic counters by group. They outlive the local replica, so that their sums never decrease."""
+    """Traffic counters by Raft group. They outlive the local replica, so that their sums never decrease."""
 
     def __init__(self) -> None:
         self.produced: defaultdict[GroupId, Flow] = defaultdict(Flow)
@@ -419,6 +419,6 @@ class Traffic:
             flow.bytes += len(row.payload)
 
     def forget(self, group: GroupId) -> None:
-        """Drop the counters of a deleted group. Its id is never used again."""
+        """Drop the counters of a deleted Raft group. Its id is never used again."""
         self.produced.pop(group, None)
         self.fetched.pop(group, None)

@@ -44,7 +44,8 @@ class Depth:
 
 def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
     """Return the record count, size and age of the log from offset `low` to `end`. `in_flight` is the number of bytes
-    that were appended but are not yet in the log's size summaries (`extents`)."""
+    that were appended but are not yet in the log's size summaries, `extents`.
+    """
     if not extents.hidden:
         return _of_offsets(extents, low, end, in_flight, wall_ms)
     low = Offset(extents.hidden.skip(low))

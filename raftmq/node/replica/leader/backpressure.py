@@ -1,5 +1,6 @@
-"""Tracks which partitions led by this node are full and which consumer or queue group is furthest behind, for backlog
-limits, logging and status."""
+"""Tracks which partitions led by this node are full and which consumer or work queue (queue group) is furthest behind,
+for backlog limits, logging and status.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +42,8 @@ class Full:
 
 class Backpressure:
     """Supplies the backlog limits for appends, and records and logs when they are exceeded. `partition_of` and
-    `name_of_queue` return the user-facing names of a partition and of a queue group."""
+    `name_of_queue` return the user-facing names of a partition and of a work queue (queue group).
+    """
 
     def __init__(
         self,
@@ -78,7 +80,9 @@ class Backpressure:
         return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
 
     def behind(self, group_id: GroupId) -> str:
-        """Return the display name of the group that is furthest behind in a partition, or "" if none is known."""
+        """Return the display name of the consumer group or work queue (queue group) that is furthest behind in a
+        partition, or "" if none is known.
+        """
         found = self._positions.furthest_behind(group_id)
         if isinstance(found, str) or found is None:
             return f"consumer group {found}" if found else ""
@@ -100,7 +104,9 @@ class Backpressure:
 
 
 def _is_idle_behind(queues: Queues, group: QueueGroupRecord, other: QueueGroupRecord) -> bool:
-    """Return whether `group` has no message in flight, and more messages left to deliver than `other`."""
+    """Return whether the work queue (queue group) `group` has no message in flight, and more messages left to deliver
+    than `other`.
+    """
     idle, active = (queues.groups.get(QueueId(record.id)) for record in (group, other))
     if idle is None or active is None or idle.leases.outstanding:
         return False

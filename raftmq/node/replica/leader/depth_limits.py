@@ -1,5 +1,4 @@
-"""Depth (backlog) limits: the leader decides whether a batch fits in a partition before appending it. This module does
-no I/O.
+"""Backlog limits: the leader decides whether a batch fits in a partition before appending it. This module does no I/O.
 
     log        | trimmed |  read by all groups  |   depth: what counts   | the batch |
                          ^ log start            ^ low                    ^ end
@@ -64,12 +63,15 @@ class Overflows:
         self._listener: Callable[[GroupId, Overflow, str, int, str], None] = lambda *_: None
 
     def listen(self, listener: Callable[[GroupId, Overflow, str, int, str], None]) -> None:
-        """Call `listener` on each overflow with the group, the policy, "refused" or "dropped", the number of records,
-        and the name of the full queue group or ""."""
+        """Call `listener` on each overflow with the partition's Raft group, the policy, "refused" or "dropped", the
+        number of records, and the name of the full work queue (queue group) or "".
+        """
         self._listener = listener
 
     def refuse(self, group: GroupId, overflow: Overflow, records: int, queue: str = "") -> None:
-        """Count rejected records. `queue` names the full queue group, or is empty if the partition itself is full."""
+        """Count rejected records. `queue` names the full work queue (queue group), or is empty if the partition itself
+        is full.
+        """
         self.refused[group, overflow] += records
         self._listener(group, overflow, "refused", records, queue)
 
@@ -78,12 +80,13 @@ class Overflows:
         self._listener(group, overflow, "dropped", records, "")
 
     def passed_over(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
-        """Notify the overflow listener that a queue group dropped records to stay within its backlog limit. They are
-        not counted here, because the queue group counts them itself and the partition still has them."""
+        """Notify the overflow listener that a work queue (queue group) dropped records to stay within its backlog
+        limit. They are not counted here, because the queue counts them itself and the partition still has them.
+        """
         self._listener(group, overflow, "dropped", records, queue)
 
     def forget(self, group: GroupId) -> None:
-        """Drop the counters of a deleted group."""
+        """Drop the counters of a deleted Raft group."""
         for counter in (self.refused, self.dropped):
             for key in [key for key in counter if key[0] == group]:
                 del counter[key]
@@ -110,7 +113,7 @@ class DepthContext:
 
 
 class DepthLimiter:
-    """Enforces a partition's depth (backlog) limits on incoming batches during one leader term."""
+    """Enforces a partition's backlog limits on incoming batches during one leader term."""
 
     def __init__(self, group: GroupId) -> None:
         self._group = group
@@ -258,8 +261,8 @@ CHOSEN_AMONG = 100_000
 
 @frozen
 class QueueGroupDepth:
-    """Computes the backlog of a queue group that has a backlog limit, and chooses the records to drop when the limit is
-    exceeded. This class does no I/O.
+    """Computes the backlog of a work queue (queue group) that has a backlog limit, and chooses the records to drop when
+    the limit is exceeded. This class does no I/O.
 
     The backlog consists of the records that are ready, waiting behind their key, leased to workers, or not yet tracked
     by the group. Delayed records wait for a time and parked records wait for an operator, not for a worker. They may be
@@ -281,25 +284,30 @@ class QueueGroupDepth:
 
     @property
     def at_once(self) -> int:
-        """Maximum number of records that one log entry may drop from the queue group's delivery state."""
+        """Maximum number of records that one log entry may drop from the work queue (queue group) when its backlog
+        limit is exceeded.
+        """
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
     def chooses(self) -> bool:
-        """Whether the overflow policy drops records by priority or by sampling, rather than oldest first. The queue
-        group must then load them into its delivery state before it can choose.
+        """Whether the overflow policy drops records by priority or by sampling, rather than oldest first. The work
+        queue (queue group) must then read them from the log before it can choose.
         """
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
     def known(self) -> int:
-        """Number of records in the backlog that the queue group has already added to its delivery state."""
+        """Number of records in the backlog that the work queue (queue group) has already read from the log and tracks
+        for delivery.
+        """
         leased = self.state.leases.outstanding - self.acked if self.counts_leased else 0
         return self.state.ready + len(self.state.waiting) + leased
 
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-        """Return the record count, size and age of the queue group's backlog. The size is estimated from the group's
-        share of the records in the log."""
+        """Return the record count, size and age of the work queue's backlog. The size is estimated from the queue's
+        share of the records in the log.
+        """
         state = self.state
         records = max(0, self.known + extents.hidden.visible(state.frontier, end))
         if not records:
@@ -314,16 +322,16 @@ class QueueGroupDepth:
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
 
     def value_bytes(self, extents: Extents, end: int) -> int:
-        """Return the total size of the record values in the backlog before offset `end`. Records that the queue group
-        has not read from the log yet are assumed to be of average size.
+        """Return the total size of the record values in the backlog before offset `end`. Records that the work queue
+        (queue group) has not read from the log yet are assumed to be of average size.
         """
         state = self.state
         size = state.value_bytes(state.frontier, leased=self.counts_leased)
         return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
-        """Return how many records the queue group can keep without exceeding its count and size limits, or None if its
-        whole backlog fits.
+        """Return how many records the work queue (queue group) can keep without exceeding its count and size limits, or
+        None if its whole backlog fits.
         """
         records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
@@ -332,7 +340,9 @@ class QueueGroupDepth:
         return most if most < records else None
 
     def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
-        """Return the offset below which all unleased records should be dropped, or None if none should be."""
+        """Return the offset below which all records that are not in flight should be dropped to meet the backlog limit,
+        or None if none should be.
+        """
         limit, depth = _drop_oldest_limit(self.limit), self.depth(extents, end, 0, wall_ms)
         if depth.beyond(limit) is None:
             return None
@@ -346,8 +356,9 @@ class QueueGroupDepth:
         return Offset(below) if below > self._idle(0) else None
 
     def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
-        """Return the offsets of the records that a full queue group should drop under the lowest-priority or sampling
-        overflow policy. These are as many as exceed the limit, or all candidates if there are fewer."""
+        """Return the offsets of the records that a full work queue (queue group) should drop under the lowest-priority
+        or sampling overflow policy. These are as many as exceed the limit, or all candidates if there are fewer.
+        """
         depth = self.depth(extents, end, 0, wall_ms)
         count = min(self.known - _fitting(self.limit, depth), self.at_once)
         if depth.beyond(self.limit) is None or count <= 0:
@@ -377,8 +388,8 @@ class QueueGroupDepth:
 def rooms(
     queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
 ) -> list[QueueGroupDepth]:
-    """Return a backlog calculator for each queue group whose backlog limit blocks or rejects producers. With `drops`,
-    return one for each queue group whose limit drops records instead.
+    """Return a backlog calculator for each work queue (queue group) whose backlog limit blocks or rejects producers.
+    With `drops`, return one for each queue whose limit drops records instead.
 
     A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
     only the age is handled here, and ``queues.expiry_sweeper`` handles the rest.
@@ -397,7 +408,8 @@ def rooms(
 
 
 def _drop_oldest_limit(limit: DepthLimit) -> DepthLimit:
-    """Return the backlog limit beyond which a queue group drops its oldest records, whatever its overflow policy.
+    """Return the backlog limit beyond which a work queue (queue group) drops its oldest records, whatever its overflow
+    policy.
 
     Policies that drop by priority or by sampling need this too. Only dropping the oldest records reduces the backlog's
     age, and even a sampled backlog may be too large.
@@ -437,8 +449,8 @@ Starts = Mapping[GroupId, tuple[Term, Offset]]
 
 
 class ConsumedPositions:
-    """Tracks how far consumer groups and queue groups have read each partition. This determines the partition's backlog
-    and which old records must be kept.
+    """Tracks how far consumer groups and work queues (queue groups) have read each partition. This determines the
+    partition's backlog and which old records must be kept.
 
     Queue groups keep their positions in the partition itself. Consumer groups keep theirs with their coordinators,
     often on other nodes, and this node receives them periodically. They are slightly stale, which is safe for known
@@ -469,8 +481,8 @@ class ConsumedPositions:
         self._agreed: Starts = {}
 
     def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Make new consumer groups start after the acknowledged records that are about to be deleted, and return that
-        start offset for each partition in `groups`. This is the first step of deleting those records safely.
+        """Set the offset at which new consumer groups start to just after the acknowledged records that are about to be
+        deleted, and return it for each partition in `groups`. This is the first step of deleting those records safely.
         """
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
@@ -497,7 +509,8 @@ class ConsumedPositions:
         return self._of(group) is not None and not self._is_stale(now)
 
     def lowest_unconsumed(self, group: GroupId) -> Offset | None:
-        """Return the first record that some group with a position in the partition has not finished.
+        """Return the lowest offset in the partition that a consumer group or work queue (queue group) has not finished
+        consuming.
 
         The result is None if there is no such group, and beyond the end of the log if all former groups now read other
         topics. Parked records wait for an operator and do not count, or one bad record would block the partition.
@@ -512,8 +525,8 @@ class ConsumedPositions:
         return min(positions, default=None)
 
     def furthest_behind(self, group: GroupId) -> str | QueueId | None:
-        """Return the name of the consumer group, or the id of the queue group, that is furthest behind in a partition,
-        or None if there is none.
+        """Return the name of the consumer group, or the id of the work queue (queue group), that is furthest behind in
+        a partition, or None if there is none.
         """
         queues, consumers = self.queues(group), self._of(group)
         of_queues = (
@@ -528,7 +541,7 @@ class ConsumedPositions:
 
     def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
         """Return the offset from which a partition's records must be kept despite retention, because they are not
-        acknowledged yet. Return None if no queue group is configured to retain such records.
+        acknowledged yet. Return None if no work queue (queue group) is configured to retain such records.
 
         A queue group retains the records that it, or optionally any other group, has not finished. The result is 0 if
         records are retained for all groups and their positions are unknown.
@@ -585,20 +598,24 @@ class ConsumedPositions:
         return self._as_of is not None and now - self._as_of > FRESH_MS
 
     def queues(self, group: GroupId) -> Queues | None:
-        """Return the queue groups of a partition, or None if it is not on this node or is an internal group."""
+        """Return the work queues (queue groups) of a partition, or None if it is not on this node or `group` is an
+        internal Raft group.
+        """
         found = self._find(group)
         machine = None if found is None else found.machine
         return machine.queues if isinstance(machine, PartitionMachine) else None
 
 
 def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
-    """Return the start offset for new groups that the leader of `term` announced, or 0 if it announced none."""
+    """Return the offset at which new consumer groups start in a partition, as set by the leader of `term`, or 0 if it
+    set none.
+    """
     since, start = starts.get(group, (term, Offset(0)))
     return start if since == term else Offset(0)
 
 
 def position(group: QueueGroup, *aside: OffsetSet) -> Offset:
-    """Return the offset of the queue group's oldest unfinished record, ignoring the offsets in `aside`."""
+    """Return the offset of the work queue's oldest unacknowledged record, ignoring the offsets in `aside`."""
     for page in group.open.pages():  # by page, because this runs for every batch and many may be parked
         left = group.open.page(page)
         for offsets in aside:

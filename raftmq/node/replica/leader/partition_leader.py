@@ -88,7 +88,8 @@ class _InFlight(NamedTuple):
 
 
 class SettledBatches:
-    """Validates batches that settle queue messages atomically in the same entry (AckAndPublish), for one leader term.
+    """Validates batches that are appended atomically with acknowledgements of queue messages, in one log entry
+    (AckAndPublish), for one leader term.
 
     A batch gets its offsets when it is proposed, so whether its messages can be settled is decided here, and asserted
     when the entry is applied. The decision holds because it is made on the applied state while no entry is in flight
@@ -102,8 +103,8 @@ class SettledBatches:
         """Entries that were proposed and may not be applied yet."""
 
     def draft(self, batch: CheckedBatch, stamp: tuple[int, int], settled: Sequence[Settle]) -> Proposal:
-        """Return the Raft proposal that appends `batch` and settles (for example, acknowledges) the queue messages in
-        `settled`. The caller must propose it before any other entry.
+        """Return the Raft proposal that appends `batch` and atomically acknowledges the queue messages in `settled`.
+        The caller must propose it before any other entry.
 
         Raises LeaseExpired if a message can no longer be settled, AlreadyProcessed if the work was done before, and
         Unavailable if neither is known yet.
@@ -131,8 +132,9 @@ class SettledBatches:
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
     def proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
-        """Record that log entry `index` settles the queue messages in `settled`, so that conflicting batches are
-        rejected while it is in flight."""
+        """Record that log entry `index` acknowledges the queue messages in `settled`, so that conflicting batches are
+        rejected while it is in flight.
+        """
         self._in_flight.append(_InFlight(index, _effects(settled)))
 
     def _remembers(self, group: QueueId, key: bytes) -> bool:
@@ -423,9 +425,10 @@ class PartitionLeader:
         return True
 
     def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
-        """Check that the operation `op` may acknowledge queue messages as part of a producer's transaction at time
-        `log_tick`. Raises FencedProducer, or NotReady if the partition first has to register, or register again, with
-        the transaction's coordinator."""
+        """Check that the request `op` may acknowledge queue messages as part of a producer's transaction at the
+        monotonic time `log_tick`. Raises FencedProducer, or NotReady if the partition first has to register, or
+        register again, with the transaction's coordinator.
+        """
         assert self._overlay is not None
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
@@ -470,7 +473,7 @@ class PartitionLeader:
             self.pending_acks.add(pending)
 
     def remembers(self, window: Window) -> bool:
-        """Return whether the deduplication window for message ids needs no update: this leader is serving and already
+        """Return whether the deduplication window for message ids is up to date: this leader is serving and already
         uses `window`, or the Raft group does not deduplicate.
         """
         return self._overlay is None or (self.current and self.group.can_serve() and self._overlay.window == window)
@@ -548,7 +551,7 @@ class PartitionLeader:
 
     def _admit_cached(self, append: PendingAppend, now: Tick, ticks: int) -> None:
         """Raise an error unless this leader can accept the request. The check is skipped if a request with the same
-        acks and minimum in-sync replicas passed it less than `ticks` ago.
+        acks and minimum in-sync replicas passed it less than `ticks` milliseconds ago.
         """
         acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
         last = self._admitted
@@ -559,7 +562,8 @@ class PartitionLeader:
     # -- progress --------------------------------------------------------------------------------------------------
 
     def progressed(self, now: Tick) -> None:
-        """Complete the pending acknowledgements whose condition now holds. Call this after any progress or tick.
+        """Complete the pending acknowledgements whose entries have reached the requested acks level. Call this after
+        any replication progress or timer callback.
 
         It does nothing once the term has ended, because another leader's entry may then be committed at the awaited
         index.

@@ -1,5 +1,5 @@
-"""Measures the record values in appended batches, for queue groups whose backlog limit counts only the size of values.
-This module does no I/O.
+"""Measures the record values in appended batches, for work queues (queue groups) whose backlog limit counts only the
+size of values. This module does no I/O.
 
 A group knows the sizes of the records that it has enqueued. A limit that rejects producers must also count the newest
 batches, which are not enqueued yet, so the leader records their sizes when it admits them.
@@ -33,8 +33,8 @@ class _Batch(NamedTuple):
 
 
 class AppendedValues:
-    """Tracks the total size of the record values in each appended batch, until every queue group has read the batch
-    into its delivery state.
+    """Tracks the total size of the record values in each appended batch, until every work queue (queue group) has read
+    the batch from the log.
     """
 
     def __init__(self) -> None:

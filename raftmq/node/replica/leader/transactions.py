@@ -1,4 +1,4 @@
-"""Tracks the registration (enlistment) of a partition with transaction coordinators during one leader term.
+"""Tracks the registration of a partition with transaction coordinators during one leader term.
 
 A transaction may write only to partitions that are registered (*enlisted*) with its coordinator. Otherwise the
 partition would never get a commit or abort marker, and readers would wait forever. So the first batch waits while the

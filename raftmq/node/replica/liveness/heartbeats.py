@@ -112,8 +112,8 @@ class NodeHeartbeats:
         new set for an old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
-        """Register `listener` to be called when a peer's heartbeats are about to stop counting as contact for some Raft
-        groups, so that their suspended timers can be restarted.
+        """Register `listener` to be called when a peer's heartbeats are about to stop serving as Raft heartbeats for
+        some Raft groups, so that the timers which those groups suspended while idle can be restarted.
 
         It receives the node and the affected Raft groups, or None for all (see ``leader_contact`` and
         ``follower_contact``). It is not called for a node that merely goes silent; see ``is_steady``.
@@ -146,7 +146,7 @@ class NodeHeartbeats:
     # -- what this node leads --------------------------------------------------------------------------------------
 
     def lead(self, group: GroupId, term: Term, nodes: set[NodeId]) -> None:
-        """Record that this node leads `group` in `term`, with replicas on `nodes`."""
+        """Record that this node leads the Raft group `group` in `term`, with replicas on `nodes`."""
         for node, peer in self._peers.items():
             if node not in nodes:
                 self._unlead(peer, group)
@@ -155,7 +155,9 @@ class NodeHeartbeats:
                 peer.disputes.pop(group, None)
 
     def unlead(self, group: GroupId) -> None:
-        """Record that this node no longer leads `group`. Call this before sending any message to the next leader."""
+        """Record that this node no longer leads the Raft group `group`. Call this before sending any message to the
+        next leader.
+        """
         for peer in self._peers.values():
             self._unlead(peer, group)
 
@@ -335,12 +337,12 @@ class NodeHeartbeats:
         return contact(replica.id, replica.node.term, member)
 
     def leader_contact(self, group: GroupId, term: Term, leader: ReplicaId) -> Tick:
-        """Return when `leader` was last known to lead `group` in `term`."""
+        """Return when `leader` was last known to lead the Raft group `group` in `term`."""
         peer = self.peer(leader.node)
         return peer.heard if peer.store == leader.store and peer.held.get(group) == term else NEVER
 
     def follower_contact(self, group: GroupId, term: Term, member: ReplicaId) -> Tick:
-        """Return when `member` was last known to follow this node's leadership of `group` in `term`."""
+        """Return when `member` was last known to follow this node's leadership of the Raft group `group` in `term`."""
         peer = self.peer(member.node)
         if peer.store != member.store or peer.led.terms.get(group) != term:
             return NEVER
@@ -374,7 +376,8 @@ STALL = 3
 
 
 class ReplicaTimers:
-    """The timers of all replicas on a node, kept in a heap so that a tick does not visit every replica.
+    """The timers of all replicas on a node, kept in a heap so that the periodic timer callback does not visit every
+    replica.
 
     An idle group would still be ticked once per election timeout, only to find that its leader or its followers are
     alive. A thousand groups would cause a thousand separate wake-ups per second. So a group whose tick had no effect
@@ -438,12 +441,13 @@ class ReplicaTimers:
                 heappush(self._heap, (wanted, group_id))
 
     def forget(self, group_id: GroupId) -> None:
-        """Cancel the timer of a group."""
+        """Cancel the timer of a Raft group."""
         self._scheduled.pop(group_id, None)
 
     def nearest(self, otherwise: Tick) -> Tick:
-        """Return the earliest deadline, or `otherwise` if that is earlier. A busy group moves its deadline with every
-        entry, so superseded deadlines are dropped to avoid needless wake-ups."""
+        """Return the earliest deadline, or `otherwise` if that is earlier. A busy Raft group moves its deadline with
+        every entry, so superseded deadlines are dropped to avoid needless wake-ups.
+        """
         heap = self._heap
         while heap:
             at, group_id = heap[0]
@@ -453,7 +457,9 @@ class ReplicaTimers:
         return otherwise
 
     def tick(self, now: Tick) -> None:
-        """Tick every group whose deadline has passed. Call this at least once per heartbeat interval."""
+        """Run the timers of every Raft group whose deadline has passed. Call this at least once per heartbeat
+        interval.
+        """
         stood_still, self._ticked = now - self._ticked > STALL * self._interval, now
         if self._listens_until is not None:  # not twice in a row: an always late machine must still hold elections
             if now < self._listens_until:

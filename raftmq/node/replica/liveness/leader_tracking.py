@@ -1,4 +1,4 @@
-"""Tracks the groups that this node leads, announces leaders to all nodes, and limits concurrent elections.
+"""Tracks the Raft groups that this node leads, announces leaders to all nodes, and limits concurrent elections.
 
 A leadership ends before any message for its successor is sent: the node first removes the group from its heartbeats,
 then fails the waiting requests. Leader announcements (notices) are used only for routing. They tell a node without a
@@ -99,7 +99,7 @@ class Barriers:
             done(False)
 
     def lost(self, group_id: GroupId) -> None:
-        """Fail all callbacks of a group that this node no longer leads."""
+        """Fail all callbacks of a Raft group that this node no longer leads."""
         for number, (asked_of, done) in list(self._asked.items()):
             if asked_of == group_id:
                 del self._asked[number]
@@ -115,7 +115,7 @@ class ReplicaEvents:
     """Callbacks through which replicas notify the rest of the node. By default they do nothing."""
 
     def leader_known(self, notice: LeaderNotice) -> None:
-        """Called when a new leader or a new in-sync set of a group becomes known."""
+        """Called when a new leader or a new in-sync set of a Raft group becomes known."""
 
     def group_progressed(self, replica: Replica) -> None:
         """Called when a local replica has applied entries or changed its role."""
@@ -134,7 +134,9 @@ class ReplicaEvents:
         """Called when a local replica stops leading, or now leads in another term."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
-        """Called when a damaged local replica restarts empty. It is marked as suspect until it has caught up."""
+        """Called when a damaged local replica restarts empty. It is marked as possibly missing data, and does not vote,
+        until it has caught up.
+        """
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
         """Called when other replicas contradict entries that the local replica has committed.
@@ -147,8 +149,9 @@ class ReplicaEvents:
 
 
 class LeaderTable:
-    """The leaders of all groups as known to this node, and its own leaderships. ``known`` holds the latest notice for
-    each group, and only ``learn`` changes it."""
+    """The leaders of all Raft groups as known to this node, and its own leaderships. ``known`` holds the latest leader
+    announcement for each group, and only ``learn`` changes it.
+    """
 
     def __init__(
         self,
@@ -209,7 +212,7 @@ class LeaderTable:
         return begins
 
     def end(self, replica: Replica) -> None:
-        """End this node's leadership of the group."""
+        """End this node's leadership of the Raft group."""
         if replica.leadership is not None:
             self._heartbeats.unlead(replica.id)
             replica.leadership.lost()
@@ -221,7 +224,9 @@ class LeaderTable:
         self._barriers.lost(replica.id)
 
     def progressed(self, replica: Replica) -> None:
-        """Handle entries that were persisted, committed, applied or acknowledged in a group that this node leads."""
+        """Handle entries that were persisted, committed, applied or acknowledged in a Raft group that this node
+        leads.
+        """
         assert replica.leadership is not None
         if replica.node.membership is not self._vouched.get(replica.id):
             self.vouch(replica)
@@ -291,7 +296,7 @@ whenever its node wins an election, because this group's turn may still come."""
 
 
 class ElectionLimiter:
-    """Limits the number of concurrent elections across all groups on a node.
+    """Limits the number of concurrent elections across all Raft groups on a node.
 
     A node that is given a thousand partitions, or learns that the leader of as many is dead, would request votes in all
     of them at once. If that takes longer than an election timeout, the responses arrive too late, all replicas campaign
@@ -332,7 +337,7 @@ class ElectionLimiter:
         seen version of its node's led set."""
 
     def add(self, group_id: GroupId, now: Tick) -> None:
-        """Register a new group that the local replica should lead."""
+        """Register a new Raft group that the local replica should lead."""
         self._new[group_id] = TRIES
         self._stand([group_id], now)
 
@@ -350,18 +355,19 @@ class ElectionLimiter:
             self._first_word.pop(replica.id, None)
 
     def forget(self, group_id: GroupId) -> None:
-        """Forget a removed group."""
+        """Forget a removed Raft group."""
         for known in (self._new, self._first_word, self._waiting, self._standing):
             known.pop(group_id, None)
 
     @property
     def has_waiting(self) -> bool:
-        """Whether any Raft groups are waiting for a free election slot."""
+        """Whether any Raft groups are waiting to start an election, because too many are running on this node."""
         return bool(self._waiting)
 
     def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
-        """Return whether the replica may start an election now. If not, it waits for a free election slot
-        (``hold_next``) or lets another replica go first."""
+        """Return whether the replica may start an election now. If not, it waits until fewer elections are running on
+        this node (``hold_next``), or lets another replica go first.
+        """
         if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
             return True
         if replica.id in self._standing:
@@ -376,8 +382,9 @@ class ElectionLimiter:
         return True
 
     def hold_next(self, now: Tick) -> list[GroupId]:
-        """Start elections in the Raft groups that were waiting for an election slot, while slots are free, unless
-        another replica has already started one. Returns these groups."""
+        """Start the elections that were delayed by the limit on concurrent elections, as far as the limit now allows,
+        unless another replica has already started one. Return their Raft groups.
+        """
         held: list[GroupId] = []
         while self._waiting and self._has_free_slot(now):
             group_id = next(iter(self._waiting))
@@ -422,7 +429,7 @@ class ElectionLimiter:
         return True
 
     def _is_open(self, group_id: GroupId, term: Term) -> bool:
-        """Return whether the group has no leader and no election has begun since `term`."""
+        """Return whether the Raft group has no leader and no election has begun since `term`."""
         node = self._hosted[group_id].node
         return node.leader is None and node.term == term
 
@@ -435,7 +442,7 @@ class ElectionLimiter:
         return bool(quorum_value(replica.node.membership, is_there))
 
     def _clear(self, now: Tick) -> None:
-        """Reclaim the slots of elections that have finished or timed out."""
+        """Stop counting elections that have finished or timed out toward the limit on concurrent elections."""
         timeout, late = self._timeout(), False
         for group_id, since in list(self._standing.items()):
             if not _is_campaigning(self._hosted[group_id]):

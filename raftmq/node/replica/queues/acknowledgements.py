@@ -1,4 +1,4 @@
-"""Transactional acknowledgements, lease extensions, and the per-message statuses of settle requests.
+"""Transactional acknowledgements, lease extensions, and the per-message statuses of acknowledge and reject requests.
 
 Messages acknowledged in a transaction are reserved until its end marker, in the same log, decides their fate.
 """
@@ -89,8 +89,9 @@ async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[
 
 
 def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> list[Status]:
-    """Return the status of each of the `count` delivery tokens in a settle request, in request order. `answers` has one
-    result for each lease in `leases`."""
+    """Return the status of each of the `count` delivery tokens in an acknowledge or reject request, in request order.
+    `answers` has one result for each lease in `leases`.
+    """
     statuses = [Status.LEASE_EXPIRED] * count
     for answer, positions in zip(answers, leases.values(), strict=True):
         if isinstance(answer, Settled):
@@ -100,8 +101,8 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
 
 
 def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
-    """Make a retried settle request get the same answer as the original, by replacing DUPLICATE in `statuses` with the
-    original status.
+    """Make a retried acknowledge or reject request get the same answer as the original, by replacing DUPLICATE in
+    `statuses` with the original status.
 
     That is ALREADY_PROCESSED if another message had the same idempotency key, or PARKED or DROPPED if the message had
     used its last delivery attempt.

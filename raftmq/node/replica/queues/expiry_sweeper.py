@@ -50,7 +50,7 @@ CATCH_UP_MS = 1_000
 
 
 class Sweeper:
-    """Removes (sweeps) the expired, excess and purged records of one queue group during one leader term."""
+    """Removes the expired, excess and purged records of one queue group during one leader term."""
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self._group = group
@@ -69,8 +69,7 @@ class Sweeper:
     # -- for calls ---------------------------------------------------------------------------------------------------
 
     def urgent_below(self, state: QueueGroup) -> int:
-        """Return the offset up to which the queue group must load records into its delivery state (enqueue them) before
-        it leases any message.
+        """Return the offset up to which the queue group must read records from the log before it delivers any message.
 
         This is needed if one of them has a priority or the group may be over its backlog limit. Return 0 if there is no
         need, or if the delivery state is full.
@@ -90,8 +89,9 @@ class Sweeper:
         return True
 
     def before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
-        """Submit the removal of the records that exceeded the queue group's backlog limit when the receive `call`
-        arrived. Call this before leasing messages to it."""
+        """Submit the removal of the records that exceeded the queue group's backlog limit when the receive request
+        `call` arrived. Call this before delivering messages to it.
+        """
         if (op := self._overflow_op(state, call.horizon)) is not None:
             self._leader.submit(op, self._note_overflow)
 
@@ -106,8 +106,9 @@ class Sweeper:
                 await self._round(0, self._counted_below)
 
     async def purge(self, timeout_ms: int) -> int:
-        """Remove all records of the queue group that are neither leased nor dead-lettered (parked), and return their
-        number. Some may already be removed if this raises DeadlineExceeded, NotLeader or a similar error."""
+        """Remove all records of the queue group that are neither leased nor dead-lettered, and return their number.
+        Some may already be removed if this raises DeadlineExceeded, NotLeader or a similar error.
+        """
         op, purged = Sweep(self._group.queue, Cause.PURGED, self._leader.next_offset), 0
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -190,8 +191,9 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """Return the offset below which records must be added to the queue group's delivery state (enqueued), even if
-        no receive call is waiting."""
+        """Return the offset up to which the queue group must read records from the log to expire or drop them, even if
+        no receive call is waiting.
+        """
         if self._group.reads_ahead and has_room(state):
             return self._leader.next_offset
         return self.urgent_below(state)
@@ -204,7 +206,7 @@ class Sweeper:
     @property
     def _limits_values(self) -> bool:
         """Whether the queue group drops records as soon as the total size of their values exceeds a limit. A record's
-        size is known only once it is in the group's delivery state.
+        size is known only once the queue group has read it from the log.
         """
         settings = self._group.record.settings
         return bool(settings.max_value_bytes) and settings.drops_exactly
@@ -220,8 +222,8 @@ class Sweeper:
         return kept is None or known - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
-        """Return the operation that drops records to keep the total size of the queue group's values within its limit.
-        Records that do not fit in the group's delivery state are assumed to be of average size.
+        """Return the command that drops records to keep the total size of the queue group's message values within its
+        limit. Records that the queue group has no room to track yet are assumed to be of average size.
         """
         settings, leader = self._group.record.settings, self._leader
         unseen = 0 if has_room(state) else leader.extents.hidden.visible(state.frontier, leader.next_offset)
@@ -243,7 +245,7 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Return the operation that drops the queue group's excess records before offset `horizon`, or None if it is
+        """Return the command that drops the queue group's excess records before offset `horizon`, or None if it is
         within its backlog limit.
 
         Records that are not yet in the group's delivery state count only if it has no capacity to add them, because
@@ -291,7 +293,7 @@ class Sweeper:
         return bool(ttl_ms) and due_ms is not None and due_ms + ttl_ms <= wall_ms
 
     def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
-        """Return the operation that expires the records before offset `below`, and the scheduled records that have been
+        """Return the command that expires the records before offset `below`, and the scheduled records that have been
         due for longer than the message TTL at `wall_ms`.
         """
         ttl_ms = self._group.record.settings.message_ttl_ms
@@ -335,5 +337,5 @@ class Sweeper:
 
 
 def _first_expirable(state: QueueGroup) -> int:
-    """Return the offset of the queue group's first unfinished record that can still expire by age."""
+    """Return the offset of the queue group's first unacknowledged record that can still expire by age."""
     return next(state.open.offsets(state.expired_below), state.frontier)

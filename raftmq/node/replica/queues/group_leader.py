@@ -89,8 +89,9 @@ _byte_size = methodcaller("ByteSize")
 
 
 class QueueGroupLeader:
-    """Serves the receive, settle and other calls of one queue group in one partition that this node leads. Every call
-    raises NotLeader if leadership ends before it had any effect."""
+    """Serves the receive, acknowledge, reject and other calls of one queue group in one partition that this node leads.
+    Every call raises NotLeader if leadership ends before it had any effect.
+    """
 
     def __init__(self, leader: QueueLeader, record: QueueGroupRecord) -> None:
         self.leader = leader
@@ -118,7 +119,7 @@ class QueueGroupLeader:
 
     @property
     def state(self) -> QueueGroup | None:
-        """The group's applied state, or None if the partition does not know the group yet."""
+        """The queue group's applied state, or None if the partition does not know the group yet."""
         return self._states.get(self.queue)
 
     @property
@@ -132,8 +133,8 @@ class QueueGroupLeader:
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether the queue group loads new records into its delivery state without waiting for a receive call. It does
-        so to dead-letter expired records on time, or to keep its backlog count accurate.
+        """Whether the queue group reads new records from the log without waiting for a receive call. It does so to
+        dead-letter expired records on time, or to keep its backlog count accurate.
         """
         settings = self.record.settings
         return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
@@ -216,8 +217,8 @@ class QueueGroupLeader:
         self.leader.wake()
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
-        """Settle messages and receive new ones in one call, sharing one log entry if messages are ready. If settling
-        fails, the newly leased messages are released.
+        """Acknowledge or reject messages and receive new ones in one call, sharing one log entry if messages are ready.
+        If the first part fails, the newly leased messages are released.
         """
         settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
         try:
@@ -331,7 +332,7 @@ class QueueGroupLeader:
     # -- settle ------------------------------------------------------------------------------------------------------
 
     async def settle(self, request: SettleRequest) -> list[Status]:
-        """Settle (for example, acknowledge or release) leased messages, and return the status of each."""
+        """Acknowledge, reject or release leased messages, and return the status of each."""
         tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
@@ -395,7 +396,9 @@ class QueueGroupLeader:
         return [(position, known) for position, known in found if known is not None]
 
     def depth(self) -> GroupDepth:
-        """Return the number of records in each state, from the applied state."""
+        """Return the number of records in each delivery state, such as ready or leased, as of the last applied log
+        entry.
+        """
         machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
         if state is None:
             return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
@@ -465,8 +468,8 @@ class QueueGroupLeader:
         return self._line is None or self._line.serves(call.request.worker)
 
     def _served(self) -> PendingReceives:
-        """Return the waiting receive calls that are eligible for messages: all of them, or only the active worker's in
-        a single-active-worker group.
+        """Return the waiting receive calls that are eligible for messages: all of them, or only the active worker's if
+        the queue group has a single active worker (like RabbitMQ's single active consumer).
         """
         return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
@@ -521,7 +524,7 @@ class QueueGroupLeader:
 
     def _report_parked(self, state: QueueGroup) -> None:
         """Notify the dead-letter routing that this queue group has messages for its dead-letter topic. This happens
-        once whenever more messages are dead-lettered (parked) or the settings change.
+        once whenever more messages are dead-lettered or the settings change.
         """
         told = state.counters[QueueCounter.PARKED], self.record.version
         if told != self._told:
@@ -588,12 +591,12 @@ class QueueGroupLeader:
 
     @property
     def is_configured(self) -> bool:
-        """Whether the partition has the group's latest settings."""
+        """Whether the partition has the queue group's latest settings."""
         state = self.state
         return state is not None and state.settings.age >= age_of(self.record, self.leader.settings_context())
 
     def configure(self) -> None:
-        """Propose the group's settings if the partition does not have the latest."""
+        """Propose the queue group's settings if the partition does not have the latest."""
         if self._is_configuring or self.is_configured:
             return
         self._is_configuring = True
@@ -610,7 +613,7 @@ class QueueGroupLeader:
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
-        """Fail the waiting receive calls if `answer` is an error that shows that an operation they need was not
+        """Fail the waiting receive calls if `answer` is an error which shows that a command they depend on was not
         applied. Their clients will retry.
 
         A retry here would be rejected in every pass of the event loop while leadership is being transferred.

@@ -1,4 +1,6 @@
-"""Looks up the leader of a partition's queues, or of one queue group, among the partitions that this node leads."""
+"""Looks up the objects that serve queue requests in the partitions that this node leads, for a whole partition or for
+one queue group.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ class LocalQueues:
 
     @property
     def leaders(self) -> Mapping[GroupId, QueueLeader]:
-        """The queue leaders of the partitions that this node leads, or led a moment ago."""
+        """The objects that serve the queue groups of the partitions that this node leads, or led a moment ago."""
         return self._leaders
 
     async def group(self, partition: GroupId, record: QueueGroupRecord) -> QueueGroupLeader:

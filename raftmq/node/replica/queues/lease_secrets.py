@@ -41,8 +41,8 @@ class LeaseScope:
         return self._prefix + entropy(SECRET_BYTES - SCOPE_BYTES)
 
     def without_foreign(self, leases: Leases, state: QueueGroup | None) -> Leases:
-        """Return the `leases` of a settle request, with the invalid id NO_LEASE in place of each that may belong to
-        another queue group, so that it is rejected.
+        """Return the `leases` of an acknowledge or reject request, with the invalid id NO_LEASE in place of each that
+        may belong to another queue group, so that it is rejected.
 
         The request still goes through the log, so a deposed leader cannot answer it from outdated state.
         """

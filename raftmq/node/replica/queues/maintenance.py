@@ -124,7 +124,7 @@ class QueueMaintenance:
             changed.update(self._replicas.led)
 
     def leadership_began(self, replica: Replica) -> None:
-        """Maintain a partition's groups as soon as this node starts serving as its leader."""
+        """Maintain a partition's queue groups as soon as this node starts serving as its leader."""
 
         def serves(_is_leader: bool) -> None:
             asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # after the current round
@@ -140,8 +140,9 @@ class QueueMaintenance:
         self._deadlines.set(replica, wait_ms, clock.tick(), clock.wall_ms())
 
     def _maintain(self, partition: GroupId, machine: PartitionMachine, extents: Extents) -> int | None:
-        """Start the work that is due. Return the milliseconds until the next visit is needed if nothing changes, or
-        None if none is."""
+        """Start the maintenance of a partition's queue groups that is due. Return the milliseconds until more will be
+        due if nothing changes, or None if none will.
+        """
         topic = self._groups_of(partition)
         if topic is None:
             return 0
@@ -181,8 +182,9 @@ class QueueMaintenance:
     # -- time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose an entry that advances the queue's clock (a tick) if leases have expired, or records are due or
-        expired."""
+        """Propose a timestamp entry in the log, which fires the queue's timers, if leases have expired or records are
+        due or expired.
+        """
         replica, stamp = self._replicas.led.get(partition), leader.stamp()
         if replica is None or partition in self._ticking or not leader.machine.queues.due().is_over(Now(*stamp)):
             return
@@ -199,9 +201,9 @@ class QueueMaintenance:
         self._replicas.touch(partition)
 
     def _tick_again(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose another entry that advances the queue's clock if the last one left expired timers unhandled, as each
-        entry handles only a limited number. Timers that have become due since then wait for the next maintenance
-        run."""
+        """Propose another timestamp entry in the log if the last one left expired timers unhandled, as each entry
+        handles only a limited number. Timers that have become due since then wait for the next maintenance run.
+        """
         machine = leader.machine
         if machine.queues.due().is_over(Now(machine.log_tick, machine.wall_ms)):
             self._tick(partition, leader)
@@ -257,9 +259,10 @@ class QueueMaintenance:
     # -- holding -----------------------------------------------------------------------------------------------------
 
     def hold(self, partition: GroupId, below: Offset) -> bool:
-        """Start copying the records below an offset that queue groups still need out of the log, so that this part of
-        the log can be deleted. Return False if a record cannot be read or there is no capacity for it. That record then
-        stays in the log, with all later records."""
+        """Start saving separate copies of the records below an offset that queue groups still need, so that this part
+        of the log can be deleted. Return False if a record cannot be read or there is no capacity for it. That record
+        then stays in the log, with all later records.
+        """
         machine = self._replicas.led[partition].machine
         assert isinstance(machine, PartitionMachine)
         size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
@@ -288,8 +291,9 @@ class QueueMaintenance:
             return  # the trim will be tried again
 
     async def _enqueue_all(self, partition: GroupId, leader: QueueLeader, below: Offset) -> None:
-        """Add all records before an offset to the delivery state of every queue group, because scheduled records also
-        have to be copied out of the log before that part of it is deleted."""
+        """Make every queue group read and track all records before an offset, because scheduled records also have to be
+        copied to separate storage before that part of the log is deleted.
+        """
         topic, below = self._groups_of(partition), min(below, leader.next_offset)
         for record in () if topic is None else topic.groups:
             group = leader.group(record)
@@ -297,9 +301,9 @@ class QueueMaintenance:
                 await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
-        """Return the operations that copy the given records out of the log for the partition's queue groups, up to the
-        first record that cannot be read or for which there is no capacity. That record and all later ones stay in the
-        log.
+        """Return the commands that save separate copies of the given records for the partition's queue groups, up to
+        the first record that cannot be read or for which there is no capacity. That record and all later ones stay in
+        the log.
         """
         ops: list[Hold] = []
         size = leader.machine.queues.held.bytes

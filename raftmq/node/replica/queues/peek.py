@@ -1,4 +1,4 @@
-"""Inspects the records of a queue group without leasing them, and redrives or drops parked records (dead letters)."""
+"""Inspects the records of a queue group without leasing them, and redrives or drops dead letters."""
 
 from __future__ import annotations
 
@@ -79,8 +79,7 @@ class PeekRequest:
 
 @frozen
 class ParkedFilter:
-    """Selects parked records (dead letters). Every condition must hold; an empty or None condition matches all
-    records."""
+    """Selects dead letters. Every condition must hold; an empty or None condition matches all records."""
 
     offsets: frozenset[int] = frozenset()
     reason: str = ""
@@ -89,7 +88,7 @@ class ParkedFilter:
     before_ms: int | None = None
 
     def matches(self, group: QueueGroup, offset: int) -> bool:
-        """Return whether the record at `offset` is parked and matches the filter."""
+        """Return whether the record at `offset` is dead-lettered and matches the filter."""
         if self.offsets and offset not in self.offsets:
             return False
         record = group.parked.get(offset)
@@ -104,7 +103,7 @@ class ParkedFilter:
 
 @frozen
 class RedriveRequest:
-    """A request to deliver parked records (dead letters) again."""
+    """A request to deliver dead letters again."""
 
     filter: ParkedFilter
     messages: int
@@ -118,7 +117,9 @@ class RedriveRequest:
 
 @frozen
 class RedriveCount:
-    """The result of a redrive."""
+    """The result of a redrive: how many dead letters matched, were made deliverable again, or had reached the redrive
+    limit.
+    """
 
     matched: int
     redriven: int
@@ -164,8 +165,8 @@ async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peek
 
 
 def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
-    """Return up to `most` dead letters (parked records) that have already been copied to the dead-letter topic, without
-    their content.
+    """Return up to `most` dead letters that have already been copied to the dead-letter topic, without their
+    content.
     """
     state = group.state
     if state is None:
@@ -233,7 +234,7 @@ def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int
 
 
 async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCount:
-    """Make parked records (dead letters) deliverable again, as many as the time limit allows."""
+    """Make dead letters deliverable again, as many as the time limit allows."""
     loop, time_s = asyncio.get_running_loop(), request.timeout_ms / 1000
     ends, redriven = loop.time() + time_s, 0
     last_begin = ends - min(time_s * RESERVED, RESERVED_MAX_S)
@@ -259,8 +260,10 @@ async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCo
 
 
 async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
-    """Return the first `most` offsets to redrive, the number of matches, and how many of those have been redriven too
-    often. The latter are never chosen: they stay at the front, and every repeated call would choose them again."""
+    """Return the offsets of the first `most` dead letters to redrive, the number of matches, and how many of those have
+    been redriven too often. The latter are never chosen: they stay at the front, and every repeated call would choose
+    them again.
+    """
     chosen: list[int] = []
     matched = looping = 0
     async for state, found in _parked(group, wanted):
@@ -275,7 +278,7 @@ async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> t
 
 
 async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
-    """Yield the matching parked records in chunks, each with the group's current state."""
+    """Yield the matching dead letters in chunks, each with the queue group's current state."""
     first = 0
     while (state := group.state) is not None:
         scanned = offsets_in(state, RecordState.PARKED, first, SCAN_STEP)
@@ -292,7 +295,7 @@ async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterato
 async def drop_parked(
     group: QueueGroupLeader, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
 ) -> tuple[int, int]:
-    """Remove up to `most` parked records from the group, and return the numbers matched and removed.
+    """Remove up to `most` dead letters from the queue group, and return the numbers matched and removed.
 
     `names_parkings` says whether the cluster version allows a command to identify when a record was parked. Without it,
     a record that is concurrently redriven and parked again is removed as well.

@@ -89,8 +89,8 @@ class PendingReceives:
         return call in self._levels.get(call.request.priority, ())
 
     def add(self, call: PendingReceive) -> None:
-        """Add a waiting receive call. It goes ahead of the others of its priority if its worker has some of its
-        round-robin share left.
+        """Add a waiting receive call. It goes ahead of the others of its priority if its worker's turn in the weighted
+        round robin is not over yet.
         """
         if self._turn_left > 0 and call.request.worker == self._turn_worker:
             self.appendleft(call)
@@ -154,7 +154,8 @@ class PendingReceives:
 
 def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
     """Return the original lease result `granted` for a retried receive call, without the records that are no longer
-    under that lease. Those records may have been settled, or leased to another worker."""
+    under that lease. Those records may have been acknowledged, rejected, or leased to another worker.
+    """
     lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
     held = set(lease.open_offsets() if lease else ())
     return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])

@@ -83,8 +83,9 @@ def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> i
 
 
 class QueueLeader:
-    """The leader of all queue groups in one partition for one term. ``entropy`` returns the given number of random
-    bytes, and ``on_closed`` is called with the partition when the leadership has ended."""
+    """Serves all queue groups of one partition while this node leads it in one Raft term. ``entropy`` returns the given
+    number of random bytes, and ``on_closed`` is called with the partition when the leadership has ended.
+    """
 
     def __init__(
         self,
@@ -125,15 +126,17 @@ class QueueLeader:
         self._wait()
 
     def leads(self, replica: Replica) -> bool:
-        """Return whether this queue leader is still valid: it is not closed, and `replica` has the same term and state
-        machine as when it was created.
+        """Return whether this object may still serve the partition's queue groups: it is not closed, and `replica` has
+        the same term and state machine as when it was created.
         """
         return not self.is_closed and self.term == replica.node.term and self.machine is replica.machine
 
     # -- groups ------------------------------------------------------------------------------------------------------
 
     def group(self, record: QueueGroupRecord) -> QueueGroupLeader:
-        """Return the leader of a queue group, updated with the settings of `record` if they are newer."""
+        """Return the object that serves a queue group's calls, updated with the settings of `record` if they are
+        newer.
+        """
         queue = QueueId(record.id)
         group = self._groups.get(queue)
         if group is None:
@@ -143,7 +146,7 @@ class QueueLeader:
         return group
 
     def remove_group(self, queue: QueueId) -> None:
-        """Remove a deleted group from the partition."""
+        """Remove a deleted queue group from the partition."""
         group = self._groups.pop(queue, None)
         if group is not None:
             group.close(UnknownQueueGroup("the group was deleted", field="group"))
@@ -277,7 +280,7 @@ class QueueLeader:
             self._wait()
 
     def _take(self) -> list[Submitted]:
-        """Remove and return as many pending ops as fit in one entry."""
+        """Remove and return as many pending queue operations as fit in one log entry."""
         count = size = 0
         for submitted in self._pending[:OPS_MAX]:
             size += bytes_at_most(submitted.op)

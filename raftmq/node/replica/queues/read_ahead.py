@@ -1,5 +1,5 @@
-"""Adds a partition's records to a queue group's delivery state (enqueues them) ahead of the receive calls that need
-them.
+"""Reads a partition's records from the log and adds them to those that a queue group tracks for delivery, ahead of the
+receive calls that need them.
 
 The leader reads the attributes of the records (key, priority, times) for the group, because the state machine never
 decodes a batch. Only one enqueue is in flight at a time: a second one would be rejected, and a grant behind it would
@@ -41,14 +41,16 @@ def idle_count(state: QueueGroup) -> int:
 
 
 def has_room(state: QueueGroup) -> bool:
-    """Return whether the queue group may load more records into its delivery state ahead of demand, without exceeding
-    its limits on unleased and blocked records.
+    """Return whether the queue group may read more records from the log ahead of demand, without exceeding its limits
+    on unleased and blocked records.
     """
     return idle_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
 
 
 class Lookahead:
-    """Adds a partition's records to one queue group's delivery state (enqueues them) during one leader term."""
+    """Reads a partition's records ahead of demand and adds them to those that one queue group tracks for delivery,
+    during one leader term.
+    """
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self.is_busy = False
@@ -65,12 +67,13 @@ class Lookahead:
 
     @property
     def is_reading(self) -> bool:
-        """Whether the records that are about to be enqueued are still being read from the log."""
+        """Whether the records that are about to be added to the queue group are still being read from the log."""
         return self.is_busy and not self._next
 
     def covered(self, state: QueueGroup) -> int:
-        """Return the offset below which all records will be in the queue group's delivery state by the time an
-        operation submitted now is applied."""
+        """Return the offset below which the queue group will be tracking all records for delivery by the time a command
+        submitted now is applied.
+        """
         return max(state.frontier, self._next)
 
     def keep_delay(self) -> None:
@@ -82,13 +85,13 @@ class Lookahead:
         self._former_delays = [*pending, (group.leader.machine.next_offset, group.record.settings.delay_ms)]
 
     def delay_at(self, offset: int) -> int:
-        """Return the group's delay in milliseconds for the record at `offset`."""
+        """Return the queue group's delay in milliseconds for the record at `offset`."""
         former = (delay_ms for end, delay_ms in self._former_delays if offset < end)
         return next(former, self._group.record.settings.delay_ms)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
-        """Start loading more records into the queue group's delivery state if too few are ready for the `wanted`
-        messages plus a reserve, or if records below offset `urgent` are not loaded yet.
+        """Start reading more records from the log into the queue group if too few are ready for the `wanted` messages
+        plus a reserve, or if records below offset `urgent` have not been read yet.
         """
         missing = wanted + AHEAD - state.ready
         if missing > 0:
@@ -100,8 +103,8 @@ class Lookahead:
             self.begin(state, missing)
 
     def begin(self, state: QueueGroup, count: int) -> None:
-        """Start loading about `count` more records into the queue group's delivery state, unless there are none or a
-        load is already in flight.
+        """Start reading about `count` more records from the log into the queue group, unless there are none or a read
+        is already in flight.
         """
         leader = self._group.leader
         if not self.is_busy and state.frontier < leader.next_offset:
@@ -137,16 +140,18 @@ class Lookahead:
         return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at)
 
     def end(self, error: RaftmqError | None) -> None:
-        """Finish the current enqueue operation, because it has completed or the leadership has ended. Wake the callers
-        that wait for it, with `error` if there is one."""
+        """Finish the current read-ahead of records into the queue group, because it has completed or the leadership has
+        ended. Wake the callers that wait for it, with `error` if there is one.
+        """
         self.is_busy, self.arriving, self._next = False, 0, 0
         waiting, self._waiting = self._waiting, []
         for ended in waiting:
             complete_future(ended, error and error.copy())
 
     async def step(self, below: int) -> None:
-        """Add the next records below offset `below` to the queue group's delivery state, and wait for that one log
-        entry to commit. The records must be visible to consumers and not added yet."""
+        """Add the next records below offset `below` to those that the queue group tracks for delivery, and wait for
+        that one log entry to commit. The records must be visible to consumers and not added yet.
+        """
         group, state = self._group, self._group.state
         if state is None:
             await group.leader.execute(group.configure_op())
@@ -157,8 +162,8 @@ class Lookahead:
         await ended
 
     async def through(self, offset: Offset, timeout_ms: int) -> None:
-        """Wait until the record at `offset`, which must be visible to consumers, is in the queue group's delivery
-        state. Raises DeadlineExceeded.
+        """Wait until the queue group tracks the record at `offset` for delivery. The record must be visible to
+        consumers. Raises DeadlineExceeded.
         """
         try:
             async with asyncio.timeout(timeout_ms / 1000):

@@ -71,7 +71,9 @@ class SparseRecords(Sequence[types_pb2.Record]):
         return delta not in self._records
 
     def gap_end(self, delta: int) -> int:
-        """Return the delta of the first record from `delta` on, or the batch's end if there is none."""
+        """Return the offset delta (the offset relative to the batch's base offset) of the first record from `delta` on,
+        or the batch's end if there is none.
+        """
         position = bisect_left(self.deltas, delta)
         return self.deltas[position] if position < len(self.deltas) else len(self)
 
@@ -138,7 +140,9 @@ class RecordCache:
 
 
 class Records:
-    """The decoded records of one partition, from its log or from the records held outside the log."""
+    """The decoded records of one partition, from its log or from the copies that queue groups keep after retention has
+    deleted the originals.
+    """
 
     def __init__(self, read: Read, held: Callable[[], Mapping[int, bytes]], cache: RecordCache) -> None:
         self._read = read
@@ -152,8 +156,9 @@ class Records:
         """Mean size of the records in memory; at least 1."""
 
     async def at(self, offset: Offset) -> DecodedBatch | None:
-        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it was
-        trimmed, or another RaftmqError."""
+        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if
+        retention has deleted it, or another RaftmqError.
+        """
         found = self.known(offset)
         if found is not None:
             return found
@@ -282,19 +287,20 @@ _UNREADABLE = 1 << 63
 
 
 def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
-    """Encode a record so that it can be kept after the log is trimmed, with its append time and whether it is
-    readable."""
+    """Encode a record so that it can be kept after retention has deleted it from the log, with its append time and
+    whether it is readable.
+    """
     mark = 0 if batch.is_readable else _UNREADABLE
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
 
 def held_wall_ms(held: bytes) -> int:
-    """Return the append time of a record that is kept outside the log."""
+    """Return the append time of a record copy that a queue group keeps beyond the log's retention."""
     return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
 
 
 def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
-    """Decode a record that is kept outside the log as a batch of one."""
+    """Decode a record copy that a queue group keeps beyond the log's retention, as a batch of one record."""
     record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
     return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
@@ -308,7 +314,7 @@ def enqueue_op(
     priority_max: int = PRIORITY_MAX,
     delay_at: Callable[[int], int] = lambda _: 0,
 ) -> Enqueue:
-    """Return the operation that adds the records of `batches` from offset `first` on to a queue group's delivery state,
+    """Return the command that makes a queue group track the records of `batches` from offset `first` on for delivery,
     at most ENQUEUE_MAX of them.
 
     `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
@@ -374,8 +380,8 @@ def key_hash(record: types_pb2.Record) -> int:
 
 
 def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
-    """Return the hash of the record's key or header that `fair_by` names, or 0 if it has none. Fair delivery takes
-    turns among these values (lanes).
+    """Return the hash of the record's key or header that `fair_by` names, or 0 if it has none. Fair queuing takes turns
+    among these values, for example one per tenant.
     """
     if fair_by == "key":
         return key_hash(record)

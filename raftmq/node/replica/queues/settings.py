@@ -20,7 +20,7 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 
 class SettingsContext(NamedTuple):
-    """The facts about the topic and the cluster that a group's settings depend on."""
+    """The facts about the topic and the cluster that a queue group's settings depend on."""
 
     partitions: int
     """Number of partitions of the topic, which share the drain rate."""
@@ -37,14 +37,13 @@ class SettingsContext(NamedTuple):
 
     @property
     def has_sweeps(self) -> bool:
-        """Whether all nodes support bulk removal of queue records (sweeps), and releases that do not count as a
-        delivery."""
+        """Whether all nodes support bulk removal of queue records, and releases that do not count as a delivery."""
         return self.cluster_version >= SWEEPS
 
     @property
     def rules(self) -> int:
-        """The newest version of the queue state machine's behaviour that all nodes support. ``QueueSettings.rules``
-        lists the versions.
+        """The newest version of the queue state machine's behaviour (its feature level) that all nodes support.
+        ``QueueSettings.rules`` lists the versions.
         """
         if self.cluster_version >= DUE_TIMES:
             return DUE_RULES

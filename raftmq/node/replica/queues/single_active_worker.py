@@ -1,4 +1,4 @@
-"""Chooses the active worker of a group with ``single_active_worker``.
+"""Chooses the active worker of a queue group with ``single_active_worker``, which delivers to one worker at a time.
 
 Only the leader knows the order of the waiting workers. Leases are in the log and name their workers, so a new leader
 continues with the worker that holds messages, and no other worker gets any meanwhile. If no worker holds any, nothing

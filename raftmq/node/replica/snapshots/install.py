@@ -1,5 +1,4 @@
-"""Installs a snapshot: a new copy (generation) of the replica's data is written beside the old one, and then replaces
-it atomically.
+"""Installs a snapshot: a new copy of the replica's data is written beside the old one, and then replaces it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
     new generation   |  segment, entries, part by part ... | state, row     | the replica
@@ -139,8 +138,9 @@ class IncomingSnapshot:
         return []
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
-        """Return the replica metadata that replaces `old` after the install. The term, the vote and the suspect flag
-        are kept."""
+        """Return the replica metadata that replaces `old` after the install. The term, the vote and the ``suspect``
+        flag (the replica may have lost data) are kept.
+        """
         return ReplicaRow(
             group=old.group,
             generation=self.generation,
@@ -305,8 +305,9 @@ class SnapshotInstaller:
         self._fetching.discard(group_id)
 
     def _has_room(self, group_id: GroupId) -> bool:
-        """Whether the disk has space for a snapshot of the group. A full disk still accepts the metadata: it is small,
-        and it may tell the node to delete topics."""
+        """Whether the disk has space for a snapshot of the Raft group. A full disk still accepts the metadata: it is
+        small, and it may tell the node to delete topics.
+        """
         return group_id == CONTROLLER_GROUP or self._owner.heartbeats.disk is not DiskLevel.FULL
 
     def sweep(self) -> None:
