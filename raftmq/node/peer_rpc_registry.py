@@ -47,7 +47,7 @@ class PeerMethods:
         """
         handler = self._handlers.get(method)
         if handler is None:
-            raise Unimplemented(f"this node has no peer method {method[:NAME_SHOWN]}")
+            raise Unimplemented(f"this node does not implement the node-to-node method {method[:NAME_SHOWN]}")
         try:
             return await handler(request, timeout_ms)
         except DecodeError:

@@ -481,7 +481,7 @@ class BackupJob:
             return SnapshotEntries(()), start
         part = _decoded(data)
         if not isinstance(part, SnapshotEntries) or not part.entries:
-            raise DataLoss(f"a node sent no entries of group {group} from index {first}")
+            raise DataLoss(f"a node sent no entries of Raft group {group} from index {first}")
         return part, start
 
     def _read_bytes(self, count: int) -> None:

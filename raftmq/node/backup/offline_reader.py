@@ -102,13 +102,13 @@ class DiskSource:
     def _row(self, group_id: int) -> ReplicaRow:
         row = self._rows.get(GroupId(group_id))
         if row is None:
-            raise UnknownPartition(f"this disk has no replica of group {group_id}")
+            raise UnknownPartition(f"this disk has no replica of Raft group {group_id}")
         return row
 
     def _end(self, row: ReplicaRow) -> LogEntry:
         last = deque(self._logs.scan_headers(row.generation, row.raft_start), maxlen=1)
         if not last:
-            raise UnknownPartition(f"the replica of group {row.group} on this disk is empty")
+            raise UnknownPartition(f"the replica of Raft group {row.group} on this disk is empty")
         return last[0]
 
 

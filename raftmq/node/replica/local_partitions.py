@@ -132,10 +132,10 @@ class LocalPartitions(PartitionReader):
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
-            raise NotLeader("leadership is being handed over") from None
+            raise NotLeader("leadership is being handed over to another node: try again") from None
         except raft.TooMuchUncommitted:
             raise Overloaded(
-                "too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS
+                "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
             ) from None
         self.replicas.touch(group_id)
 
@@ -345,8 +345,8 @@ class LocalPartitions(PartitionReader):
             now = self._clock.tick()
             if now >= deadline:
                 raise DeadlineExceeded(
-                    "the records cannot be deleted yet: queue groups are still copying their in-flight messages out of "
-                    "the log"
+                    "the records cannot be deleted yet, because work queues (queue groups) are still saving copies of "
+                    "their in-flight messages: try again"
                 )
             trim = self.replicas.maintenance.deletion(group_id, before, now)
             if trim is None:

@@ -432,16 +432,16 @@ class LogMaintenance:
             needed = queues.needed_from()
             if needed is not None and needed < before:
                 raise PreconditionFailed(
-                    f"queue groups retain unacknowledged records from offset {needed} on: seek the "
-                    "groups past them first",
+                    f"work queues (queue groups) retain unacknowledged records from offset {needed} on: seek these "
+                    "queues past the records first",
                     field="before_offset",
                     metadata={"needed_from": str(needed)},
                 )
             if queues.bound(min(before, queues.known_below())) < before:
                 if not self._hold(group_id, before):
                     raise PreconditionFailed(
-                        "queue groups have in-flight, delayed or parked messages, and there is no capacity to keep "
-                        "them outside the log",
+                        "the records cannot be deleted: work queues (queue groups) still need some as in-flight, "
+                        "delayed or dead-lettered messages, and have no capacity to keep copies outside the log",
                         field="before_offset",
                     )
                 return None

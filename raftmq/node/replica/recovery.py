@@ -75,13 +75,13 @@ class ReplicaOpener:
         last = LogIndex(row.raft_start - 1) if end is None else end.index
         if machine.applied_index > last:
             raise StorageError(
-                f"group {row.group}: the state machine is at log index {machine.applied_index}, but the log ends at "
-                f"{last}"
+                f"Raft group {row.group}: the state machine is at log index {machine.applied_index}, but the log "
+                f"ends at {last}"
             )
         if machine.applied_index < row.raft_start - 1:
             raise StorageError(
-                f"group {row.group}: the state machine is at log index {machine.applied_index}, but the log begins "
-                f"at {row.raft_start}"
+                f"Raft group {row.group}: the state machine is at log index {machine.applied_index}, but the log "
+                f"begins at {row.raft_start}"
             )
         restored = InitialState(
             hard_state=row.hard_state,
@@ -113,7 +113,7 @@ def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
             machine.restore(rows)
         except CorruptState as error:
             raise StorageError(
-                f"group {row.group}: the state machine's derived state cannot be read: {error}"
+                f"Raft group {row.group}: the state machine's persisted state cannot be read: {error}"
             ) from error
     return machine
 
@@ -130,7 +130,7 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     for entry in store.scan_headers(row.generation, row.raft_start):
         if not chain_follows(chain, entry):
             raise StorageError(
-                f"group {row.group}: the log's running checksum does not match at log index {entry.index}"
+                f"Raft group {row.group}: the log's running checksum does not match at log index {entry.index}"
             )
         if not runs or runs[-1][0] != entry.term:
             runs.append((entry.term, entry.index))
@@ -141,7 +141,7 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     segment = read_segment(store, row.generation)
     if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
-            f"group {row.group}: the compacted segment ends at offset {segment.before}, but the log begins at "
+            f"Raft group {row.group}: the compacted segment ends at offset {segment.before}, but the log begins at "
             f"{row.anchor.offset}"
         )
     return tuple(runs), last, extents, segment
@@ -330,12 +330,12 @@ class RecoveryParticipant:
             return  # its topic was deleted: this node may have only just learned that
         if replica.is_out_of_service:
             raise PreconditionFailed(
-                f"the replica of group {group_id} on this node is halted or is installing a snapshot"
+                f"the replica of Raft group {group_id} on this node is halted or is installing a snapshot"
             )
         try:
             step(replica)
         except MembershipRefused as error:
-            raise PreconditionFailed(f"group {group_id}: {error}") from None
+            raise PreconditionFailed(f"Raft group {group_id}: {error}") from None
         self._owner.touch(group_id)
 
 

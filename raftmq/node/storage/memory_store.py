@@ -512,7 +512,7 @@ class MemoryStore:
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise StorageError(f"the store is unusable after an earlier failure: {self._failure}")
+            raise StorageError(f"the in-memory store is unusable after an earlier failure: {self._failure}")
 
     def _fail(self, what: str) -> None:
         self._failure = what

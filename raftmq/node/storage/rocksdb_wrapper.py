@@ -133,7 +133,7 @@ class Cursor:
         """Return the next key-value pair, or None at the end. Raises StorageError."""
         with self._gate:
             if self._iterator is None:
-                raise StorageError("the store was closed during a scan")
+                raise StorageError("the RocksDB store was closed during a scan")
             try:
                 return self._step(self._iterator)
             except StorageError:
@@ -141,7 +141,7 @@ class Cursor:
             except Exception as error:
                 if "Too many internal keys skipped" in str(error):
                     raise TooManySkips(str(error)) from error
-                raise storage_error("a scan failed", error) from error
+                raise storage_error("a RocksDB scan failed", error) from error
 
     def seek(self, key: bytes) -> None:
         """Continue with the first key at or after `key`."""
@@ -178,7 +178,7 @@ class Cursor:
             return None
         if not self._begin <= key < self._end:
             raise StorageError(
-                f"a scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
+                f"a RocksDB scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
             )
         return key, iterator.value()
 
@@ -225,9 +225,9 @@ class Database:
     def check(self) -> None:
         """Raise the same error again after a failure, and StorageError after close."""
         if self._failure is not None:
-            raise type(self._failure)(f"the store is unusable after an earlier failure: {self._failure}")
+            raise type(self._failure)(f"the RocksDB store is unusable after an earlier failure: {self._failure}")
         if self._closed:
-            raise StorageError("the store is closed")
+            raise StorageError("the RocksDB store is closed")
 
     @property
     def usable(self) -> bool:
@@ -291,7 +291,7 @@ class Database:
         try:
             self._tables[family].flush()
         except Exception as error:
-            raise self._unfinished(f"a flush of {family} failed", error) from error
+            raise self._unfinished(f"a flush of column family {family} failed", error) from error
 
     def compact(self, family: Family, spare: int) -> None:
         """Rewrite a column family's files without the deleted keys. Other threads keep running. Raises the same errors
@@ -313,7 +313,7 @@ class Database:
                 finally:
                     table.set_options({_AGE_CUTOFF: str(self._age_cutoff)})
         except Exception as error:
-            raise self._unfinished(f"a compaction of {family} failed", error) from error
+            raise self._unfinished(f"a compaction of column family {family} failed", error) from error
 
     @property
     def unflushed_bytes(self) -> int:
@@ -355,7 +355,7 @@ class Database:
             try:
                 value: bytes | None = self._tables[family].get(key)
             except Exception as error:
-                raise storage_error(f"a read of {family} failed", error) from error
+                raise storage_error(f"a read of column family {family} failed", error) from error
             return value
 
     def get_all(self, family: Family, keys: list[bytes]) -> list[bytes | None]:
@@ -368,7 +368,7 @@ class Database:
                 try:
                     values += self._tables[family].get(keys[first : first + LOOKUPS_AT_ONCE])  # type: ignore[arg-type]
                 except Exception as error:
-                    raise storage_error(f"a read of {family} failed", error) from error
+                    raise storage_error(f"a read of column family {family} failed", error) from error
         return values
 
     def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
@@ -458,4 +458,4 @@ class Database:
             except Exception as error:
                 # After a failed write, close reports that known failure again.
                 if self._failure is None:
-                    raise self.fail("close failed", error) from error
+                    raise self.fail("closing the RocksDB store failed", error) from error

@@ -182,13 +182,13 @@ def encode_offset(entry: LogEntry) -> bytes:
 def decode_offset(value: bytes) -> OffsetRow:
     """Decode an offset index entry from the ``offsets`` column family. Raises StorageError."""
     if len(value) < _OFFSET.size + _CRC.size:
-        raise StorageError(f"an offset index row of {len(value)} bytes is too short")
+        raise StorageError(f"a stored offset index entry of {len(value)} bytes is too short")
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
         raise StorageError("a stored offset index entry is corrupt: checksum mismatch")
     fmt, index, count, term, wall_ms, payload_length, payload_crc = _OFFSET.unpack_from(body)
     if fmt != _OFFSET_FORMAT:
-        raise StorageError(f"an offset index row has the unknown format {fmt}")
+        raise StorageError(f"a stored offset index entry has the unknown format {fmt}")
     header = body[_OFFSET.size :]
     return OffsetRow(LogIndex(index), count, Term(term), wall_ms, payload_length, payload_crc, header)
 
@@ -232,7 +232,7 @@ def decode_identity(value: bytes) -> DiskIdentity:
         )
     if len(value) != _IDENTITY.size + _CRC.size:
         raise StorageError(
-            f"the disk's identity row must be {_IDENTITY.size + _CRC.size} bytes long, but it has {len(value)}"
+            f"the stored node identity must be {_IDENTITY.size + _CRC.size} bytes long, but it has {len(value)}"
         )
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):

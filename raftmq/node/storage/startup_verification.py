@@ -89,10 +89,10 @@ def read_replicas(database: Database) -> list[ReplicaRow]:
             except UnknownFormat:
                 raise
             except StorageError as error:
-                raise StorageError(f"group {key_group(key)}: {error}") from error
+                raise StorageError(f"Raft group {key_group(key)}: {error}") from error
             if key_group(key) != row.group:
                 raise StorageError(
-                    f"the replica metadata stored for group {key_group(key)} belongs to group {row.group}"
+                    f"the replica metadata stored for Raft group {key_group(key)} belongs to Raft group {row.group}"
                 )
             rows.append(row)
     return rows

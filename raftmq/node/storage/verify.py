@@ -213,7 +213,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
             group = key_group(key)
             row = decode_replica(value)
             if row.group != group:
-                raise StorageError(f"the replica's stored metadata belongs to group {row.group}")
+                raise StorageError(f"the replica's stored metadata belongs to Raft group {row.group}")
         except UnknownFormat:
             raise
         except StorageError as error:

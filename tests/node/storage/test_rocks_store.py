@@ -179,7 +179,7 @@ def test_a_flush_that_fails_at_the_end_is_told(path: Path) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
     store._database._rocks.cancel_all_background(True)
-    with pytest.raises(StorageError, match="a flush of log failed"):
+    with pytest.raises(StorageError, match="a flush of column family log failed"):
         store.close()
     again = RocksStore(path, node=NODE)
     assert read_all(again) == log.entries
@@ -240,10 +240,10 @@ def test_a_hole_in_the_offsets_is_an_error(store: RocksStore) -> None:
 def test_a_replica_row_under_the_key_of_another_group_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     forge(store, Family.RAFT, group_key(GroupId(6)), encode_replica(row(5)))
-    with pytest.raises(StorageError, match="stored for group 6 belongs to group 5"):
+    with pytest.raises(StorageError, match="stored for Raft group 6 belongs to Raft group 5"):
         store.replicas()
     store.close()
-    with pytest.raises(StorageRefused, match="stored for group 6 belongs to group 5"):
+    with pytest.raises(StorageRefused, match="stored for Raft group 6 belongs to Raft group 5"):
         RocksStore(path, node=NODE)
 
 

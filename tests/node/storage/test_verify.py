@@ -311,7 +311,7 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     ),
     "row of another group": (
         lambda s, b: b.put(Family.RAFT, group_key(GROUP), rows.encode_replica(s.replicas()[2])),
-        f"stored metadata belongs to group {TRIMMED}",
+        f"stored metadata belongs to Raft group {TRIMMED}",
     ),
     "no identity": (lambda _, b: b.delete(Family.NODE, IDENTITY_KEY), "the identity row is missing"),
     "bad identity": (

@@ -119,7 +119,7 @@ class Sweeper:
                     if answer.is_done:
                         break
         except TimeoutError:
-            raise DeadlineExceeded("not all messages were purged in time") from None
+            raise DeadlineExceeded("not all messages were purged in time: purge again to remove the rest") from None
         except RaftmqError as error:
             raise (DeadlineExceeded(f"{purged} messages are purged: {error.message}") if purged else error) from None
         return purged

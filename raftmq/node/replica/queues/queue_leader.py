@@ -310,12 +310,14 @@ class QueueLeader:
         try:
             index = self._replica.propose_command(draft, partial(self._applied, callbacks))
         except raft.NotLeader:
-            _fail(callbacks, NotLeader("leadership is being handed over"))
+            _fail(callbacks, NotLeader("leadership is being handed over to another node: try again"))
             return
         except raft.TooMuchUncommitted:
             _fail(
                 callbacks,
-                Overloaded("too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS),
+                Overloaded(
+                    "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
+                ),
             )
             return
         for submitted in taken:

@@ -83,7 +83,7 @@ class LogCopies:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
                 raise NotReady(
-                    f"the log of group {replica.id} was truncated or replaced by a snapshot during the backup read"
+                    f"the log of Raft group {replica.id} was truncated or replaced by a snapshot during the backup read"
                 )
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
@@ -98,7 +98,9 @@ class LogCopies:
             for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
                 replica = _present(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
-                    raise NotReady(f"this replica has not yet persisted and applied entry {last} of group {group_id}")
+                    raise NotReady(
+                        f"this replica has not yet persisted and applied entry {last} of Raft group {group_id}"
+                    )
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
                     return LogPart(SnapshotEntries(()), replica.row.raft_start)
@@ -109,7 +111,9 @@ class LogCopies:
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
-        raise NotReady(f"the log of group {group_id} was truncated or replaced by a snapshot during the backup read")
+        raise NotReady(
+            f"the log of Raft group {group_id} was truncated or replaced by a snapshot during the backup read"
+        )
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
@@ -123,11 +127,11 @@ class LogCopies:
             try:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:
-                raise DataLoss(f"the log of group {group_id} cannot be read on this node") from error
+                raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
             if cut is not None:
                 return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
-        raise NotReady(f"the replica of group {group_id} on this node has not reached entry {at_least} yet")
+        raise NotReady(f"the replica of Raft group {group_id} on this node has not reached entry {at_least} yet")
 
     def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
         """Handle a failed backup read. If it was the last attempt, report the replica as damaged and raise `loss`,
@@ -176,5 +180,5 @@ def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
     if replica is None or replica.is_out_of_service:
-        raise NotReady(f"this node has no replica of group {group_id} that can be read now")
+        raise NotReady(f"this node has no replica of Raft group {group_id} that can be read now")
     return replica

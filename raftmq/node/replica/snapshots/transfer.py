@@ -194,12 +194,12 @@ class SnapshotSender:
             except StorageError as error:
                 if failed is group:  # the second time, as with any read
                     self._replicas.rebuilder.found(group, str(error))
-                    raise DataLoss(f"the log of group {group_id} cannot be read on this node") from error
+                    raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
                 failed, cut = group, None
             if cut is not None:
                 return group, cut
             await asyncio.sleep(CUT_PAUSE_S)
-        raise Unavailable(f"this node has no replica of group {group_id} that can be copied now")
+        raise Unavailable(f"this node has no replica of Raft group {group_id} that can be copied now")
 
     async def _read(self, group_id: GroupId, cut: OutgoingSnapshot, index: LogIndex) -> list[LogEntry]:
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
@@ -210,7 +210,7 @@ class SnapshotSender:
                 # The row names the new generation as soon as a snapshot takes the place of this one.
                 if replica is None or replica.row.generation != cut.generation or replica.row.raft_start > index:
                     raise Unavailable(
-                        f"entry {index} of group {group_id} was removed from the log during the snapshot transfer"
+                        f"entry {index} of Raft group {group_id} was removed from the log during the snapshot transfer"
                     ) from None
                 if is_last:
                     self._replicas.rebuilder.found(replica, loss.message)
