@@ -87,13 +87,14 @@ class LocalPartitions(PartitionReader):
             replicas.on_coordinating.remove(began.set)
 
     def leads(self, group_id: GroupId) -> bool:
-        """Return whether this node leads the group. The first entry of its term may still be uncommitted."""
+        """Return whether this node leads the Raft group. The first entry of its term may still be uncommitted."""
         group = self.replicas.group(group_id)
         return group is not None and group.is_leader
 
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
-        """Return the group's leader according to the local replica or to a leader announcement, whichever has the newer
-        term. A replica that was removed from its group, or only partly added, hears nothing from the leader."""
+        """Return the Raft group's leader according to the local replica or to a leader announcement, whichever has the
+        newer term. A replica that was removed from its group, or only partly added, hears nothing from the leader.
+        """
         group = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):
@@ -131,10 +132,10 @@ class LocalPartitions(PartitionReader):
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
-            raise NotLeader("leadership is being handed over") from None
+            raise NotLeader("leadership is being handed over to another node: try again") from None
         except raft.TooMuchUncommitted:
             raise Overloaded(
-                "too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS
+                "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
             ) from None
         self.replicas.touch(group_id)
 
@@ -344,8 +345,8 @@ class LocalPartitions(PartitionReader):
             now = self._clock.tick()
             if now >= deadline:
                 raise DeadlineExceeded(
-                    "the records cannot be deleted yet: queue groups are still copying their in-flight messages out of "
-                    "the log"
+                    "the records cannot be deleted yet, because work queues (queue groups) are still saving copies of "
+                    "their in-flight messages: try again"
                 )
             trim = self.replicas.maintenance.deletion(group_id, before, now)
             if trim is None:

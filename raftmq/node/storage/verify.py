@@ -213,7 +213,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
             group = key_group(key)
             row = decode_replica(value)
             if row.group != group:
-                raise StorageError(f"the replica's stored metadata belongs to group {row.group}")
+                raise StorageError(f"the replica's stored metadata belongs to Raft group {row.group}")
         except UnknownFormat:
             raise
         except StorageError as error:
@@ -223,7 +223,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
 
 
 def _generations(database: Database, family: Family) -> Iterator[int]:
-    """Yield the ids (generations) of the replica data that the column family `family` holds."""
+    """Yield the ids of the copies of replica data that the column family `family` holds."""
     begin, end = generation_range(Generation(0))[0], generation_range(Generation(GENERATION_MAX))[1]
     with database.scan(family, begin, end) as cursor:
         while (row := cursor.next()) is not None:
