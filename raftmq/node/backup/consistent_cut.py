@@ -124,7 +124,7 @@ class Tail:
 
     def assume_dependencies(self) -> None:
         """Make the backup include the records in other partitions that this partition's state snapshot depends on:
-        those that consumer groups have already consumed, and the copies of its dead letters in the dead-letter topic.
+        those below consumer groups' committed offsets, and the copies of its dead letters in dead-letter topics.
 
         This is needed when the snapshot was read after those of later stages. See rules 2 and 3 in the module
         docstring.
@@ -263,8 +263,8 @@ class ConsistentCut:
 
     def _record_dependencies(self, tail: Tail) -> None:
         """Record which entries of other partitions the backup needs to stay consistent with the entries just included
-        from this log: earlier transaction steps of the same producers, records that consumer groups have consumed, and
-        copies of dead letters.
+        from this log: earlier transaction steps of the same producers, records below consumer groups' committed
+        offsets, and copies of dead letters.
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
@@ -279,8 +279,9 @@ class ConsistentCut:
                     other.cut = max(other.cut, other.last_plain_batch)
 
     def _last_earlier_step(self, tail: Tail) -> LogIndex:
-        """Return the index up to which the backup must include this log, so that no producer has a transactional write,
-        commit or abort in the backup without the ones that preceded it (rule 1 in the module docstring).
+        """Return the index up to which the backup must include this log, so that no producer has a step of a
+        transaction, such as a write or a commit, in the backup without its earlier steps (rule 1 in the module
+        docstring).
         """
         earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
         return next((one.index for one in earlier), tail.cut)
@@ -296,9 +297,8 @@ class ConsistentCut:
 
     @staticmethod
     def _follow_offsets(tails: Sequence[Tail]) -> None:
-        """Keep consumers' output at least as new as their committed offsets. If the backup now includes more of a
-        consumer group coordinator's log, also include all records read so far from the partitions that have no
-        transaction or dead-lettering left to consider.
+        """If the backup now includes more of a consumer group coordinator's log, also include all records read so far
+        from the partitions that have no transaction or dead-lettering left to consider.
 
         The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
         should not be older than their offsets.

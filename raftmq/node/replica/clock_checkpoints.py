@@ -1,4 +1,5 @@
-"""Periodically appends a timestamp entry to an idle log, so that pending timers make progress across restarts.
+"""Periodically appends an entry with the current time on the log's monotonic clock (the log tick) to an idle log, so
+that pending timers make progress across restarts.
 
 A new leader knows how long its predecessor led only from what its own process has seen (``log.LogEnd.start_term``). A
 process that has just started has seen nothing, and the only replica of a group is always in that position. So a leader
@@ -35,8 +36,8 @@ def tick_draft(stamp: tuple[int, int]) -> Proposal:
 
 
 def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> bool:
-    """Return whether the leader should append an entry that only records the current monotonic time (`log_tick`), so
-    that pending timers keep their progress after a restart or a leader change.
+    """Return whether the leader should append an entry that only records the current time on the log's monotonic clock
+    (`log_tick`), so that pending timers keep their progress after a restart or a leader change.
     """
     machine = replica.machine
     since = machine.log_tick if hands_over else replica.checkpoints_from

@@ -209,8 +209,8 @@ class ReplicaTombstones:
 
 
 class ReplicaRebuilder:
-    """Replaces a damaged replica with an empty one that may not vote yet, and keeps the damaged data until the
-    replacement has caught up.
+    """Replaces a damaged replica with an empty one that cannot vote yet (it is marked ``suspect``), and keeps the
+    damaged data until the replacement has caught up.
 
         damaged generation   |== what can still be read ==|x|====|   kept ............................ dropped
         new generation                                               | appends, or a snapshot | whole: suspect no more

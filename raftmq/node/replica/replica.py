@@ -166,8 +166,8 @@ class Replica:
         self._read_back.done(order, entries)
 
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
-        """Handle a failed read of log entries. It is ignored if retention has deleted them, and otherwise retried once.
-        Return True if it failed twice, which halts the replica as damaged.
+        """Handle a failed read of log entries. It is ignored if they have been removed from the log meanwhile, and
+        otherwise retried once. Return True if it failed twice, which halts the replica as damaged.
         """
         if not self._read_back.failed(order):
             return False

@@ -54,7 +54,7 @@ def fresh_row(
 
 def may_rebuild(row: ReplicaRow, me: ReplicaId) -> bool:
     """Return whether a damaged replica may be rebuilt, which requires the other voters to be a majority without `me`.
-    Otherwise no leader could be elected to bring it up to date, because it may not vote until then.
+    Otherwise no leader could be elected to bring it up to date, because it cannot vote until it has caught up.
     """
     _, membership = row.memberships[-1]
     both = [voters for voters in (membership.voters, membership.outgoing) if voters]

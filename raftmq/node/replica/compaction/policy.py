@@ -137,7 +137,8 @@ class Compactor:
 
     def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
         """If compaction is due in the partition that `replica` leads, propose a command with the offset to compact up
-        to. Return whether it was proposed. `stamp` holds the current monotonic and wall-clock timestamps.
+        to. Return whether it was proposed. `stamp` holds the current time on the log's monotonic clock and on the wall
+        clock.
         """
         machine, wanted = replica.machine, self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):

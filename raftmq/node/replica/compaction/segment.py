@@ -159,7 +159,7 @@ class _SliceBuilder:
 
     def with_entries(self) -> Slice:
         """Move the records of the next log entries into the compacted segment. They are first reduced to the latest
-        record per key, so that a frequently written key costs only one write per compaction step.
+        record per key, so that a frequently written key is updated only once per compaction step.
         """
         order = self._order
         moving = _MovedRecords(order)

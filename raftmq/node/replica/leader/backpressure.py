@@ -1,5 +1,5 @@
-"""Tracks which partitions led by this node are full and which consumer or work queue (queue group) is furthest behind,
-for backlog limits, logging and status.
+"""Tracks which partitions led by this node are full and which consumer group or work queue (queue group) is furthest
+behind, for backlog limits, logging and status.
 """
 
 from __future__ import annotations

@@ -284,8 +284,8 @@ class QueueGroupDepth:
 
     @property
     def at_once(self) -> int:
-        """Maximum number of records that one log entry may drop from the work queue (queue group) when its backlog
-        limit is exceeded.
+        """Maximum number of records that one log entry may drop from those that the work queue (queue group) tracks for
+        delivery, when its backlog limit is exceeded.
         """
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
@@ -509,8 +509,8 @@ class ConsumedPositions:
         return self._of(group) is not None and not self._is_stale(now)
 
     def lowest_unconsumed(self, group: GroupId) -> Offset | None:
-        """Return the lowest offset in the partition that a consumer group or work queue (queue group) has not finished
-        consuming.
+        """Return the lowest offset that some consumer group or work queue (queue group) with a position in the
+        partition has not finished consuming.
 
         The result is None if there is no such group, and beyond the end of the log if all former groups now read other
         topics. Parked records wait for an operator and do not count, or one bad record would block the partition.

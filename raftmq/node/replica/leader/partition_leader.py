@@ -425,9 +425,9 @@ class PartitionLeader:
         return True
 
     def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
-        """Check that the request `op` may acknowledge queue messages as part of a producer's transaction at the
-        monotonic time `log_tick`. Raises FencedProducer, or NotReady if the partition first has to register, or
-        register again, with the transaction's coordinator.
+        """Check that the request `op` may acknowledge queue messages as part of a producer's transaction at time
+        `log_tick` on the log's monotonic clock. Raises FencedProducer, or NotReady if the partition first has to
+        register, or register again, with the transaction's coordinator.
         """
         assert self._overlay is not None
         state = self._overlay.producer(op.producer_id, log_tick)

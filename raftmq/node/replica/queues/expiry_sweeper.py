@@ -191,8 +191,8 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """Return the offset up to which the queue group must read records from the log to expire or drop them, even if
-        no receive call is waiting.
+        """Return the offset up to which the queue group must read records from the log and track them for delivery,
+        even if no receive call is waiting.
         """
         if self._group.reads_ahead and has_room(state):
             return self._leader.next_offset
@@ -222,8 +222,8 @@ class Sweeper:
         return kept is None or known - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
-        """Return the command that drops records to keep the total size of the queue group's message values within its
-        limit. Records that the queue group has no room to track yet are assumed to be of average size.
+        """Return the queue operation that drops records to keep the total size of the queue group's message values
+        within its limit. Records that the queue group has no room to track yet are assumed to be of average size.
         """
         settings, leader = self._group.record.settings, self._leader
         unseen = 0 if has_room(state) else leader.extents.hidden.visible(state.frontier, leader.next_offset)
@@ -245,8 +245,8 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Return the command that drops the queue group's excess records before offset `horizon`, or None if it is
-        within its backlog limit.
+        """Return the queue operation that drops the queue group's excess records before offset `horizon`, or None if it
+        is within its backlog limit.
 
         Records that are not yet in the group's delivery state count only if it has no capacity to add them, because
         some may not be messages.
@@ -293,8 +293,8 @@ class Sweeper:
         return bool(ttl_ms) and due_ms is not None and due_ms + ttl_ms <= wall_ms
 
     def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
-        """Return the command that expires the records before offset `below`, and the scheduled records that have been
-        due for longer than the message TTL at `wall_ms`.
+        """Return the queue operation that expires the records before offset `below`, and the scheduled records that
+        have been due for longer than the message TTL at `wall_ms`.
         """
         ttl_ms = self._group.record.settings.message_ttl_ms
         due_by_ms = max(0, wall_ms - ttl_ms) if ttl_ms and state.settings.rules >= DUE_RULES else 0

@@ -218,7 +218,7 @@ class QueueGroupLeader:
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
         """Acknowledge or reject messages and receive new ones in one call, sharing one log entry if messages are ready.
-        If the first part fails, the newly leased messages are released.
+        If the acknowledgement or rejection fails, the newly leased messages are released.
         """
         settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
         try:
@@ -613,8 +613,8 @@ class QueueGroupLeader:
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
-        """Fail the waiting receive calls if `answer` is an error which shows that a command they depend on was not
-        applied. Their clients will retry.
+        """Fail the waiting receive calls if `answer` is an error which shows that a queue operation they depend on was
+        not applied. Their clients will retry.
 
         A retry here would be rejected in every pass of the event loop while leadership is being transferred.
         """

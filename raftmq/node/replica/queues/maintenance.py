@@ -301,9 +301,9 @@ class QueueMaintenance:
                 await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
-        """Return the commands that save separate copies of the given records for the partition's queue groups, up to
-        the first record that cannot be read or for which there is no capacity. That record and all later ones stay in
-        the log.
+        """Return the queue operations that save separate copies of the given records for the partition's queue groups,
+        up to the first record that cannot be read or for which there is no capacity. That record and all later ones
+        stay in the log.
         """
         ops: list[Hold] = []
         size = leader.machine.queues.held.bytes

@@ -1,5 +1,5 @@
-"""Reads a partition's records from the log and adds them to those that a queue group tracks for delivery, ahead of the
-receive calls that need them.
+"""Reads a partition's records from the log and adds them to those that a queue group tracks for delivery (enqueues
+them), ahead of the receive calls that need them.
 
 The leader reads the attributes of the records (key, priority, times) for the group, because the state machine never
 decodes a batch. Only one enqueue is in flight at a time: a second one would be rejected, and a grant behind it would
@@ -71,8 +71,8 @@ class Lookahead:
         return self.is_busy and not self._next
 
     def covered(self, state: QueueGroup) -> int:
-        """Return the offset below which the queue group will be tracking all records for delivery by the time a command
-        submitted now is applied.
+        """Return the offset below which the queue group will be tracking all records for delivery by the time a queue
+        operation submitted now is applied.
         """
         return max(state.frontier, self._next)
 
@@ -103,8 +103,8 @@ class Lookahead:
             self.begin(state, missing)
 
     def begin(self, state: QueueGroup, count: int) -> None:
-        """Start reading about `count` more records from the log into the queue group, unless there are none or a read
-        is already in flight.
+        """Start reading about `count` more records from the log into the queue group, unless there are none or earlier
+        ones are still being read or committed.
         """
         leader = self._group.leader
         if not self.is_busy and state.frontier < leader.next_offset:

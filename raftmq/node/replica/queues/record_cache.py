@@ -140,8 +140,8 @@ class RecordCache:
 
 
 class Records:
-    """The decoded records of one partition, from its log or from the copies that queue groups keep after retention has
-    deleted the originals.
+    """The decoded records of one partition, from its log or from the copies that queue groups keep when the originals
+    are deleted or compacted.
     """
 
     def __init__(self, read: Read, held: Callable[[], Mapping[int, bytes]], cache: RecordCache) -> None:
@@ -156,8 +156,8 @@ class Records:
         """Mean size of the records in memory; at least 1."""
 
     async def at(self, offset: Offset) -> DecodedBatch | None:
-        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if
-        retention has deleted it, or another RaftmqError.
+        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it is
+        below the log start offset, or another RaftmqError.
         """
         found = self.known(offset)
         if found is not None:
@@ -287,20 +287,20 @@ _UNREADABLE = 1 << 63
 
 
 def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
-    """Encode a record so that it can be kept after retention has deleted it from the log, with its append time and
-    whether it is readable.
+    """Encode a record so that it can be kept after it is removed from the log, with its append time and whether it is
+    readable.
     """
     mark = 0 if batch.is_readable else _UNREADABLE
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
 
 def held_wall_ms(held: bytes) -> int:
-    """Return the append time of a record copy that a queue group keeps beyond the log's retention."""
+    """Return the append time of a record copy that a queue group keeps outside the log."""
     return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
 
 
 def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
-    """Decode a record copy that a queue group keeps beyond the log's retention, as a batch of one record."""
+    """Decode a record copy that a queue group keeps outside the log, as a batch of one record."""
     record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
     return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
@@ -314,8 +314,8 @@ def enqueue_op(
     priority_max: int = PRIORITY_MAX,
     delay_at: Callable[[int], int] = lambda _: 0,
 ) -> Enqueue:
-    """Return the command that makes a queue group track the records of `batches` from offset `first` on for delivery,
-    at most ENQUEUE_MAX of them.
+    """Return the queue operation that makes a queue group track the records of `batches` from offset `first` on for
+    delivery, at most ENQUEUE_MAX of them.
 
     `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
     milliseconds for the batch at an offset.

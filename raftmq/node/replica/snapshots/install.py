@@ -1,4 +1,5 @@
-"""Installs a snapshot: a new copy of the replica's data is written beside the old one, and then replaces it atomically.
+"""Installs a snapshot: a new copy (generation) of the replica's data is written beside the old one, and then replaces
+it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
     new generation   |  segment, entries, part by part ... | state, row     | the replica
