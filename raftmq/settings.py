@@ -147,8 +147,8 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     delete_retention_ms: int = setting(
         86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: the minimum time that a tombstone stays readable. Tombstones are never removed from a "
-        "topic whose partition count has been increased.",
+        help="With `compact`: the minimum time that a tombstone stays readable. Compaction never removes "
+        "tombstones from a topic whose partition count has been increased.",
     )  # fmt: skip
     min_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,

@@ -95,8 +95,8 @@ class OffsetRanges:
         """The first and last offset of each range, in order of acknowledgement, which may differ from offset order."""
 
     def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
-        """Add `count` consecutive offsets from `first` on. Nothing is added if `first` is None, which means that the
-        broker did not report the offset.
+        """Add `count` consecutive offsets from `first` on. Nothing is added if `first` is None: the broker reports no
+        offset for old duplicates and with acks NONE.
         """
         if first is None:
             return

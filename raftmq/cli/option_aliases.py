@@ -35,7 +35,9 @@ _BARE_NUMBER = re.compile(r"[0-9.]+")
 
 
 class OldOption(TyperOption):
-    """A hidden alias that accepts the former name of a renamed option, and passes its value to the current option."""
+    """A hidden alias that accepts the former name of a renamed option. It passes its value to the current option before
+    that option is processed.
+    """
 
     def __init__(self, option: Any, old_name: str, *, negates: bool = False) -> None:
         vars(self).update(vars(option))

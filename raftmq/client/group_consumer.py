@@ -300,8 +300,8 @@ class GroupConsumer:
                 return ready
 
     def _fill(self, owned: Owned) -> bool:
-        """Return whether a partition has a fetched record ready. If its leader is unreachable, the error is raised only
-        if no other partition has responded for ``unavailable_timeout_ms`` either.
+        """Return whether a partition has a fetched record ready. An unreachable leader does not block the other
+        partitions: its error is raised only if none of them has responded for ``unavailable_timeout_ms`` either.
         """
         try:
             return owned.fill()
@@ -325,9 +325,7 @@ class GroupConsumer:
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
         """Return whether the records below the offset `after` may be returned to the application. With at-most-once
-        delivery, that offset must be committed first.
-
-        In commit mode "before", commit that offset first.
+        delivery (commit mode "before"), this commits that offset first, and returns True only if the commit succeeds.
         """
         if self._settings.commit == "before" and after > owned.begun:
             try:

@@ -40,7 +40,9 @@ ROUTING_KEY = "raftmq-routing-key"
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
-    """Return a copy of the record with the routing key added as a header, so that consumers can see it."""
+    """Return the record with the routing key added as a header, so that consumers can see it. The client must add it,
+    because nodes store records unchanged.
+    """
     if not routing_key or not isinstance(record, NewRecord):  # `to_record` raises the error
         return record
     return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])

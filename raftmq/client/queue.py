@@ -502,11 +502,11 @@ class QueueWorker:
                 await asyncio.sleep(max(PAUSED_MS_MIN, paused.retry_after_ms) / 1000)
 
     async def _end(self, request: queue_pb2.ReceiveRequest) -> None:
-        """After a Receive request was cancelled, recover any messages that it leased, so that they need not wait for
-        the lease to expire.
+        """Recover any messages that a cancelled Receive request has leased, so that they need not wait for the lease to
+        expire.
 
-        Its response may be in flight with leased messages. Repeating the poll returns them immediately, and they are
-        released.
+        The response may have been in flight with those messages. Repeating the request returns them immediately, and
+        they are released.
         """
         request.ClearField("max_wait")
         request.max_messages = 1  # for a leader that does not know the poll's id

@@ -61,8 +61,8 @@ def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
     """Decorate a method such as `ack` or `retry` so that the message remembers the call even if the caller forgets
     ``await``.
 
-    If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
-    park would be acknowledged.
+    `method` never runs in that case, so a message that the application meant to dead-letter would otherwise be
+    acknowledged.
     """
 
     @wraps(method)

@@ -37,8 +37,9 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
-    """Build instances of the NamedTuple `kind` from parallel `columns`, three times as fast as ``map(kind,
-    *columns)``.
+    """Build instances of the NamedTuple `kind` from parallel `columns`.
+
+    This makes no Python call per instance, so it is three times as fast as ``map(kind, *columns)``.
     """
     return cast("Iterator[Row]", map(tuple.__new__, repeat(kind), zip(*columns, strict=False)))
 

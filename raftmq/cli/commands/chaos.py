@@ -204,7 +204,7 @@ def run_failover(
         typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
     ] = None,
 ) -> None:
-    """Test mirror failover: mirror a cluster over an 80 ms link, kill it, and check that the copy can take over."""
+    """Test mirror failover: mirror a cluster over an 80 ms link, kill the source, and check the promoted copy."""
 
     async def command() -> None:
         if missing := proxies.why_missing():

@@ -118,8 +118,8 @@ class SourceOptions:
 
 
 def _source_error(error: RaftmqError, addresses: str) -> CommandError:
-    """Build the error for a failed connection to the source raftmq cluster, with a hint that names the --source-*
-    options.
+    """Build the error for a failed connection to the source raftmq cluster, with a hint that names the source's
+    options. The usual hints would name the destination's options.
     """
     if isinstance(error, Unauthenticated):
         action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"

@@ -568,8 +568,8 @@ async def cancel(
         output.say(f"cancelled for {group_name}")
     if too_late:
         raise CommandError(
-            "the record is no longer delayed, so it is too late to cancel the delivery for these queue groups: "
-            f"{', '.join(too_late)}",
+            "the record is already due or is not scheduled, so it is too late to cancel the delivery for these queue "
+            f"groups: {', '.join(too_late)}",
             code=ExitCode.FAILED,
         )
     if not cancelled:

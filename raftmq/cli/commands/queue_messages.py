@@ -338,9 +338,7 @@ async def peek(
     offset: Annotated[int, typer.Option(min=0, help="Show messages starting at this offset.")] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a queue's messages in one state, such as ready or leased, without changing them. The default is dead
-    letters.
-    """
+    """Show a queue's messages in one delivery state without changing them. By default, dead letters are shown."""
     name = topic_of(name, group)
     found: list[PeekedMessage] = []
     more: list[str] = []

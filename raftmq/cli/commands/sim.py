@@ -39,9 +39,9 @@ def sim(
         bool,
         typer.Option(
             "--resume",
-            help="Continue an interrupted series of simulations. Give the same --seeds, and its first seed as --start "
-            "(default 0). Seeds that are already in the results file are skipped, and the summary covers the whole "
-            "file.",
+            help="Continue an interrupted series of simulations. Give the same --seeds, and the first seed of the "
+            "series as --start (default 0). Seeds that are already in the results file are skipped, and the summary "
+            "covers the whole file.",
         ),
     ] = False,
     seed: Annotated[int | None, typer.Option("--seed", metavar="X", help="Run only this seed.")] = None,

@@ -280,8 +280,8 @@ class Lines:
 
 
 def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
-    """Return whether the bytes after a byte order mark decode as text instead of binary data, or None if the first line
-    is not complete yet.
+    """Return whether the bytes after a byte order mark are text rather than binary data, or None if the first line is
+    not complete yet.
     """
     is_whole = True
     try:

@@ -104,9 +104,7 @@ class Facade(Generic[Block]):
 
 def named(inner: Inner, name: str) -> Inner:
     """Wrap an asynchronous API so that, if a caller forgets ``await``, Python's "never awaited" warning names the
-    blocking method to use instead.
-
-    If a coroutine is never awaited, Python's warning shows only its name.
+    blocking method to use instead. The warning shows only a coroutine's name, so the coroutines are renamed.
     """
     return cast(Inner, _NamedProxy(inner, name))
 

@@ -285,7 +285,7 @@ class BufferBudget:
         """
         if size > self.limit:
             raise MessageTooLarge(
-                f"{size} bytes exceed the producer's buffer size of {self.limit} bytes: raise buffer_bytes",
+                f"{size} bytes exceed the producer's buffer size of {self.limit} bytes: increase buffer_bytes",
                 field="buffer_bytes",
             )
         if self._line or self._waking or self.used + size > self.limit:

@@ -417,7 +417,10 @@ class Settler:
 
 
 def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
-    """Pass the broker's result for each acknowledged or rejected message to that message's callback."""
+    """Pass the broker's result for each acknowledged or rejected message to that message's callback.
+
+    `response` identifies the messages by the position of their tokens in the request.
+    """
     refused = {failure.position: failure.error for failure in response.failures}
     known = set(getattr(response, "already_processed", ()))
     ended = set(getattr(response, "at_end", ()))

@@ -33,7 +33,7 @@ KEY_RUN_MAX = 1_000
 
 
 class KeyRunOwner(Protocol):
-    """The methods of a queue consumer that `KeyRun` needs in order to deliver messages with the same key in order."""
+    """The methods of a queue consumer that `KeyRun` needs to deliver messages with the same key in order."""
 
     _runs: dict[KeyRun, None]
 

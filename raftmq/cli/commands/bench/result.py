@@ -29,7 +29,7 @@ class Check(NamedTuple):
 
 @frozen
 class Floor:
-    """A measurement of the machine's raw gRPC or disk performance, to which a benchmark's result is compared."""
+    """A baseline measurement, such as raw gRPC or disk performance, to which a benchmark's result is compared."""
 
     name: str
     value: float
