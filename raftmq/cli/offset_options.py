@@ -121,7 +121,7 @@ class OffsetRanges:
         return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json lists' if left else ''}"
 
     def document(self) -> list[dict[str, object]]:
-        """Return all offset ranges, for ``--json``."""
+        """Return the collected offsets as a list of ranges per topic and partition, for ``--json``."""
         return [
             {"topic": topic, "partition": partition, "first_offset": first, "last_offset": last}
             for topic, partition in sorted(self._runs)

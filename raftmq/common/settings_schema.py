@@ -300,7 +300,7 @@ class Schema(Generic[SettingsT]):
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the setting values to include in API responses and the controller's metadata log.
+        """Convert a topic's or queue's settings to a dictionary, for API responses and the controller's metadata log.
 
         Durations whose value and default are both 0 are omitted. So is any nested message, such as the backlog limit
         `depth`, in which every setting has its default.

@@ -30,7 +30,8 @@ _HASH_CHARACTERS = 32
 
 
 class VirtualHost:
-    """A namespace of queues and exchanges. An instance only maps names, and does not imply that the cluster has it."""
+    """A namespace of queues and exchanges. An instance only converts between the names that AMQP clients use and the
+    stored names, such as ``live~orders``. The virtual host need not exist in the cluster."""
 
     __slots__ = ("name", "prefix")
 

@@ -435,7 +435,7 @@ class ClusterConfig(Model):
         return NodeConfig(self, entry.additional_process(node_id, self.port_step(entry)), NodeId(entry.id))
 
     def host(self, node_id: int) -> NodeConfig:
-        """Return the configuration of a host's main process. Raises ConfigError for any other node id."""
+        """Return a node's configuration. Raises ConfigError if `node_id` names an additional process of a node."""
         node = self.node(node_id)
         if node.parent:
             problem = f"{node_id} is a process of node {node.parent}; this command must be given node {node.parent}"

@@ -537,7 +537,7 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
         output.say(f"group {group} of topic {name} is not paused, and its circuit breaker is closed in {where}")
     elif partition is not None:
         raise CommandError(
-            f"the circuit breaker of partition {partition} is closed, but queue group {group} is still paused",
+            f"queue group {group} is still paused, because partition {partition} cannot be resumed on its own",
             hint="run the command without --partition to resume the whole group",
         )
 

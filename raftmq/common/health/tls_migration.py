@@ -88,7 +88,7 @@ def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
 
 
 def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
-    """Merge the missing ACL rules of all nodes into one per user and name."""
+    """Return the ACL rules that clients would need if ACLs were enforced, as one rule per user and resource."""
     found: dict[tuple[str, str, str], dict[str, None]] = {}
     for rule in (rule for view in views.values() for rule in view.missing_rules):
         found.setdefault((rule.user, rule.resource, rule.name), {}).update(dict.fromkeys(rule.allow))

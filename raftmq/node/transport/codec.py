@@ -168,7 +168,7 @@ def _encode_terms(terms: dict[GroupId, Term], to: peer_pb2.LedSet) -> None:
 
 
 def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
-    """Encode a message in place. A separately built message would be copied into its frame with all its entries."""
+    """Encode a Raft message directly into the protobuf `to`, which avoids copying its log entries into the frame."""
     message = item.message
     name, fill = _ENCODERS[type(message)]
     to.CopyFrom(_head(name, message.source, message.target))

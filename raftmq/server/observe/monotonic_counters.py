@@ -32,7 +32,7 @@ class Sum:
         self._last: Mapping[GroupId, int] = {}
 
     def read(self, counted: Mapping[GroupId, int]) -> int:
-        """Add what the open replicas have counted since the last call, and return the total."""
+        """Add each replica's increase in `counted` since the last call to the running total, and return that total."""
         for group, count in counted.items():
             before = self._last.get(group, 0)
             self.total += count - before if count >= before else count

@@ -125,8 +125,8 @@ class Records:
                 self.changed.add(number)
 
     def pages(self) -> Iterator[int]:
-        """Iterate, in ascending order, over the numbers of the fixed-size offset ranges (pages) that have attributes to
-        persist.
+        """Iterate, in ascending order, over the numbers of the fixed-size offset ranges (pages) that have per-message
+        state to persist.
         """
         columns = self._columns.values()
         numbers = {number for column in columns for number in column.pages}

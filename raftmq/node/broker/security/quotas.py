@@ -263,7 +263,7 @@ def client_at(host: str) -> str:
 
 
 def _other_names(client: str) -> tuple[str, ...]:
-    """Return the legacy spellings of an address-based client name, under which its quota may be stored."""
+    """Return the names under which older releases stored the quota of a client that is known only by IP address."""
     if not client.startswith(("@ipv4:", "@ipv6:")):
         return ()
     host = client[len("@ipv4:") :].removeprefix("%5B").removesuffix("%5D")

@@ -129,8 +129,10 @@ def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
 
 
 def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
-    """Compute the changes for the next part of the compaction step `order`. `breathe` is called periodically to release
-    the GIL. Raises StorageError."""
+    """Compute the next batch of RocksDB writes and deletions for a log compaction step.
+
+    `order` describes the step, and `breathe` is called periodically to release the GIL. Raises StorageError.
+    """
     try:
         if order.log_start > order.segment.log_start:
             return _SliceBuilder(store, order, breathe).without_start()

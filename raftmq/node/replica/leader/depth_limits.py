@@ -467,7 +467,7 @@ class ConsumedPositions:
     def __init__(
         self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
     ) -> None:
-        """Start without positions.
+        """Start without knowing the consumer groups' committed offsets.
 
         `removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records.
         """

@@ -80,7 +80,7 @@ class Application:
             await asyncio.sleep(POLL_S / 5)
 
     async def finish(self) -> None:
-        """Stop the producers, let the consumers work off the backlog, stop them, and run the check.
+        """Stop the producers, let the consumers work off the backlog, stop them, and run the user's check command.
 
         Raises ApplicationError if the check does not finish in time.
         """

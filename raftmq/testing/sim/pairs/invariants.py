@@ -1,4 +1,5 @@
-"""Checks a simulation of combined features, by comparing the clients' request history, the logs and a final read.
+"""Checks a simulation that uses two features together, such as transactions and compaction, for lost or duplicated
+records. It compares the clients' request history, the logs and a final read.
 
 The same properties hold for every set of features. A feature can only add a stated reason why a record may be missing.
 """
