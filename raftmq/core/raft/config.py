@@ -38,6 +38,10 @@ class RaftConfig:
     group_heartbeats: bool = True
     max_inflight_messages: int = 64
     max_inflight_bytes: int = 4 * 1024 * 1024
+    max_inflight_entries: int = 1024
+    """No more is sent to a follower while this many entries are unacknowledged. Bytes alone do not bound a follower's
+    work: a full window of small entries would take it seconds to process.
+    """
     max_append_bytes: int = 256 * 1024
     max_uncommitted_bytes: int = 64 * 1024 * 1024
     """A leader rejects proposals beyond this many uncommitted bytes, because its quorum is lost or slow."""
@@ -57,6 +61,7 @@ class RaftConfig:
                 f"election_timeout ({self.election_timeout}) must be at least ten times "
                 f"heartbeat_interval ({self.heartbeat_interval}), which must be at least 1"
             )
-        for name in ("max_inflight_messages", "max_inflight_bytes", "max_append_bytes", "max_uncommitted_bytes"):
+        in_flight = ("max_inflight_messages", "max_inflight_bytes", "max_inflight_entries")
+        for name in (*in_flight, "max_append_bytes", "max_uncommitted_bytes"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")

@@ -135,6 +135,7 @@ class Progress:
         return (
             len(self._window) >= self.config.max_inflight_messages
             or self._window_bytes >= self.config.max_inflight_bytes
+            or self.next_index - self.match_index > self.config.max_inflight_entries
         )
 
     @property
@@ -407,7 +408,7 @@ class ProgressTracker:
         if prev_term is None:
             self._order_snapshot(member, progress)
             return None
-        last = end if progress.wants_entries else prev
+        last = min(end, LogIndex(prev + core.config.max_inflight_entries)) if progress.wants_entries else prev
         return AppendOrder(
             member, core.term, prev, prev_term, first, last, core.config.max_append_bytes, core.commit_index
         )

@@ -15,6 +15,12 @@ from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, Transport, W
 
 AT_ONCE = 16
 """Number of waiting groups that retry per link and round."""
+APPLY_PER_ROUND = 1024
+"""Number of entries that the replicas of a node may apply from their backlogs in one round, before the event loop
+serves heartbeats and clients again. It equals a follower's replication window (``RaftConfig.max_inflight_entries``), so
+a replica that catches up alone applies entries as fast as it receives them."""
+APPLY_PER_REPLICA = 32
+"""Number of entries that a replica may apply in any round, so that another replica's backlog cannot starve it."""
 
 HasRoom = Callable[[NodeId, Channel, int], bool]
 """The signature of ``interfaces.Transport.has_room``."""
@@ -140,11 +146,19 @@ class RoundOutput:
     frame per node and channel.
     """
 
+    _applies_left = APPLY_PER_ROUND
+
     def __init__(self, number: int, links: LinkFlowControl | None = None) -> None:
         self.links = links or LinkFlowControl()
         self.round = Round(number)
         self.reads: list[ReadOrder] = []
         self._messages: dict[tuple[NodeId, Channel], list[GroupMessage]] = {}
+
+    def reserve_applies(self, backlog: int) -> int:
+        """Return how many of a replica's `backlog` of committed entries it may apply in this round."""
+        allowed = min(backlog, max(self._applies_left, APPLY_PER_REPLICA))
+        self._applies_left -= allowed
+        return allowed
 
     def send(self, node: NodeId, message: GroupMessage, channel: Channel = Channel.RAFT) -> None:
         self._messages.setdefault((node, channel), []).append(message)

@@ -45,7 +45,7 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.replica.compaction.cleaner import CompactionState
-from raftmq.node.replica.io_rounds import PersistMark, ReadOrder, RoundOutput
+from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
 from raftmq.node.replica.log import EntryCache, Extents, LogEnd, Proposal
 from raftmq.node.replica.replication import ReadBack, Replication
 from raftmq.node.replica.stored_metadata import (
@@ -556,10 +556,16 @@ class Replica:
     # -- applying --------------------------------------------------------------------------------------------------
 
     def _apply(self, outbox: RoundOutput) -> bool:
-        """Apply the committed entries that are in memory, and return whether there were any."""
+        """Apply committed entries that are in memory, and return whether there were any.
+
+        A long backlog is applied over several rounds, because a node that blocks its event loop looks dead to its
+        peers. The state machine then lags behind the commit index, as it does while entries are read from disk.
+        """
         machine = self.machine
-        commit = self._commit_seen = self.node.commit_index
-        while (applied := machine.applied_index) < commit:
+        commit = until = self._commit_seen = self.node.commit_index
+        if commit - machine.applied_index > APPLY_PER_REPLICA:
+            until = LogIndex(machine.applied_index + outbox.reserve_applies(commit - machine.applied_index))
+        while (applied := machine.applied_index) < until:
             index = LogIndex(applied + 1)
             entry = self.tail.get(index) or self._read_back.get(None, index)
             if entry is None:
@@ -575,6 +581,8 @@ class Replica:
                     if term == entry.term
                     else LeadershipLost("the command was overwritten by another leader's entry")
                 )
+        if until < commit and applied == until:
+            self._owner.touch(self.id)
         if self.node.applied_index >= applied:
             return False
         self.node.applied(applied)

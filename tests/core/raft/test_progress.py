@@ -27,6 +27,14 @@ def replicating(match: int = 10) -> Progress:
     return progress
 
 
+def test_the_window_is_full_at_a_number_of_entries_however_small_they_are() -> None:
+    progress, last = replicating(), LogIndex(10_000)
+    progress.sent(LogIndex(10 + CONFIG.max_inflight_entries), 1, COMMIT, Tick(0))
+    assert not progress.may_send(last, COMMIT, Tick(0))
+    progress.accepted(LogIndex(11), LogIndex(1), Tick(0))
+    assert progress.may_send(last, COMMIT, Tick(0))
+
+
 def test_a_probe_waits_for_its_answer_or_for_its_time() -> None:
     progress = probing()
     assert progress.may_send(LAST, COMMIT, Tick(0))
