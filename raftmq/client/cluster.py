@@ -30,6 +30,8 @@ from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
 RECOVERY_TIMEOUT_MS = 30_000
 POLL_INTERVAL_S = 0.25
+OUTAGE_LIMIT_S = 120.0
+"""How long `wait` keeps polling a cluster that does not respond."""
 SURVEY_TIMEOUT_MS = 3_000
 """The timeout of each request to a node. A node that does not respond directly is tried once more, through another
 node.
@@ -341,13 +343,22 @@ class Cluster(ClientPart):
     ) -> OperationDescription:
         """Wait until a cluster operation, such as a node drain, has finished, and return its final state.
 
-        The operation is polled every 0.25 s, and `told` is called with each result. Raises UnknownOperation, and
-        DeadlineExceeded after `timeout_ms`, in which case the operation keeps running.
+        The operation is polled every 0.25 s, and `told` is called with each result. Polling continues for up to two
+        minutes while the controller is unavailable, because the next controller resumes the operation. Raises
+        UnknownOperation, and DeadlineExceeded after `timeout_ms`, in which case the operation keeps running.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_ms / 1000
+        answered_at = loop.time()
+        deadline = answered_at + timeout_ms / 1000
         while True:
-            operation = await self.operation(operation_id)
+            try:
+                operation = await self.operation(operation_id)
+            except RaftmqError as error:
+                if not error.retriable or loop.time() >= min(deadline, answered_at + OUTAGE_LIMIT_S):
+                    raise
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
+            answered_at = loop.time()
             await call(told, operation)
             if operation.is_over:
                 return operation

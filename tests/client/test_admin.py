@@ -209,6 +209,26 @@ async def test_operations_are_begun_watched_and_cancelled(cluster: FakeCluster, 
     assert refused.value.field == "operation_id"
 
 
+async def test_waiting_outlasts_a_controller_outage(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    await client.cluster.add_node(4)
+    failures = [errors.DeadlineExceeded("no quorum confirmed the read"), errors.NoLeader("no controller")]
+    operation = type(client.cluster).operation
+
+    async def failing_at_first(self, operation_id):
+        if failures:
+            raise failures.pop()
+        return await operation(self, operation_id)
+
+    monkeypatch.setattr(type(client.cluster), "operation", failing_at_first)
+    assert (await client.cluster.wait(1, timeout_ms=600_000)).state == "done"
+
+    failures.append(errors.NoLeader("no controller"))
+    with pytest.raises(errors.NoLeader):
+        await client.cluster.wait(1, timeout_ms=0)
+    with pytest.raises(errors.UnknownOperation):
+        await client.cluster.wait(99, timeout_ms=600_000)
+
+
 async def test_waiting_ends_before_an_operation_that_takes_longer(cluster: FakeCluster, client: Client) -> None:
     await client.cluster.add_node(4)
     with pytest.raises(errors.DeadlineExceeded) as late:
