@@ -76,9 +76,9 @@ def name_not_looked_up(patch: Patch) -> None:
     """A topic is created although its name is taken."""
 
     @instead(patch, topics, "create_topic")
-    def creating(create: Any, image: Any, wish: Any, policy: Any) -> Any:
+    def creating(create: Any, image: Any, wish: Any, policy: Any, *rest: Any) -> Any:
         others = MappingProxyType({name: topic for name, topic in image.topics.items() if name != wish.name})
-        return create(replace(image, topics=others), wish, policy)
+        return create(replace(image, topics=others), wish, policy, *rest)
 
 
 @mutant(AREA, "tests/node/controller/test_sessions.py", "test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard")
