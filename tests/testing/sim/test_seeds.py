@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
+from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.replica_state import Core
+from raftmq.node import wiring
+from raftmq.node.replica import io_rounds, replica
 from raftmq.testing.sim.simulation import run_seed
 
 SEEDS = 40
@@ -13,6 +18,18 @@ FIRST = 1_000
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
 def test_a_cluster_keeps_its_promises(seed: int) -> None:
+    result = run_seed(seed)
+    assert result.passed, result.story()
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + 4))
+def test_the_promises_hold_when_replicas_receive_and_apply_in_small_steps(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wiring, "RaftConfig", partial(RaftConfig, max_inflight_entries=8))
+    monkeypatch.setattr(io_rounds.RoundOutput, "_applies_left", 2)
+    for module in (io_rounds, replica):
+        monkeypatch.setattr(module, "APPLY_PER_REPLICA", 1)
     result = run_seed(seed)
     assert result.passed, result.story()
 
