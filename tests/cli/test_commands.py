@@ -598,7 +598,7 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     cluster.cluster_version.hold.version = 6
     cluster.cluster_version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
-    assert "all nodes support 6, which adds:\n  6: a limit on the number of queue" in asked.out
+    assert "all nodes support 6, which adds:\n  6: queues that expire or drop large" in asked.out
     assert "This cannot be undone" in asked.out
     assert "node 2 is down" in asked.err
     assert (asked.code, cluster.cluster_version.version) == (FAILED, 5)

@@ -163,7 +163,7 @@ def open_backup(directory: Path) -> Backup:
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
     if metadata.end is None:
-        raise DamagedBackup("the cluster metadata in the backup is incomplete")
+        raise DamagedBackup("the metadata is damaged: part of it is missing from the backup")
     problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
     tails = {GroupId(file.group): file for file in manifest.tails}
     held: list[PartitionContents] = []
