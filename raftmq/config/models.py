@@ -217,7 +217,7 @@ class Limits(Model):
     snapshot_bytes_per_s: Annotated[int, Field(ge=KIB)] = 64 * MIB
     """The rate at which a node sends snapshots."""
     tail_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
-    """The cache of the newest log entries."""
+    """The memory for caching the newest log entries."""
     free_space_percent: Annotated[int, Field(ge=0, le=90)] = 5
     """A node rejects records if its free space is below both this share of the disk and `free_space_bytes`, or if it
     has fewer than 64 free inodes. 0 disables the check."""

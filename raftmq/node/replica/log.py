@@ -215,6 +215,10 @@ def _draft(entry: Entry) -> Proposal:
     return Proposal(NOOP_VERSION, 0, b"")
 
 
+ENTRY_OVERHEAD_BYTES = 400
+"""The memory that an entry's Python objects take beyond its encoded size. For small entries, this is most of it."""
+
+
 class EntryCache:
     """A contiguous run of entries in memory. A replica's cache ends at the end of its log, and serves the frequent
     reads of followers and tailing consumers.
@@ -227,6 +231,7 @@ class EntryCache:
         self.first_index = next_index
         """The index of the oldest cached entry, or one past the end of the log if the cache is empty."""
         self.bytes = 0
+        """The memory that the cached entries take."""
 
     @property
     def next_index(self) -> LogIndex:
@@ -237,7 +242,7 @@ class EntryCache:
         assert entries[0].index == self.first_index + len(self._entries), "the tail must stay contiguous"
         self._entries += entries
         for entry in entries:
-            self.bytes += entry.size
+            self.bytes += entry.size + ENTRY_OVERHEAD_BYTES
 
     def truncate_from(self, index: LogIndex) -> None:
         """Forget every entry at or after `index`."""
@@ -248,7 +253,7 @@ class EntryCache:
             return
         gone = self._entries[index - self.first_index :]
         del self._entries[index - self.first_index :]
-        self.bytes -= sum(entry.size for entry in gone)
+        self.bytes -= sum(entry.size + ENTRY_OVERHEAD_BYTES for entry in gone)
 
     def evict(self, budget: int, limit: LogIndex) -> None:
         """Evict the oldest entries, up to index `limit`, until the cache holds at most `budget` bytes."""
@@ -257,7 +262,7 @@ class EntryCache:
         for entry in self._entries:
             if held <= budget or entry.index > limit:
                 break
-            held -= entry.size
+            held -= entry.size + ENTRY_OVERHEAD_BYTES
             count += 1
         if count:
             del self._entries[:count]

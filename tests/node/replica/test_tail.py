@@ -1,5 +1,6 @@
 """The newest entries in memory."""
 
+import tracemalloc
 from collections.abc import Sequence
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.replica.log import EntryCache, EntryCacheBudget
+from raftmq.node.replica.log import ENTRY_OVERHEAD_BYTES, EntryCache, EntryCacheBudget
 from tests.node.storage.build import sealed
 
 
@@ -73,7 +74,7 @@ def test_eviction_stops_at_the_limit_and_keeps_the_byte_count() -> None:
     tail = filled(1, 1, 1)
     tail.evict(0, LogIndex(2))
     assert tail.first_index == 3
-    assert tail.bytes == entries(1)[0].size
+    assert tail.bytes == SIZE
 
 
 @pytest.mark.parametrize("index", [1, 2, 4])
@@ -81,9 +82,22 @@ def test_truncation_forgets_the_suffix(index: int) -> None:
     tail = filled(1, 1, 1)
     tail.truncate_from(LogIndex(index))
     assert tail.get(LogIndex(index)) is None
-    assert tail.bytes == (index - 1) * entries(1)[0].size
+    assert tail.bytes == (index - 1) * SIZE
     tail.append(entries(*[1] * 5)[index - 1 :])
     assert tail.get(LogIndex(5)) is not None
+
+
+def test_the_byte_count_is_close_to_the_memory_that_small_entries_take() -> None:
+    tracemalloc.start()
+    try:
+        tail = filled(*[1] * 2_000)
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    # Threads of other tests may allocate meanwhile, so only the code that builds entries counts.
+    ours = [tracemalloc.Filter(True, pattern) for pattern in (__file__, "*/storage/build.py", "*/core/records/*")]
+    used = sum(trace.size for trace in snapshot.filter_traces(ours).traces)
+    assert tail.bytes >= 0.8 * used > 0
 
 
 def test_a_gap_is_refused() -> None:
@@ -105,7 +119,7 @@ class Held:
         self.tail.evict(budget, self._limit)
 
 
-SIZE = entries(1)[0].size
+SIZE = entries(1)[0].size + ENTRY_OVERHEAD_BYTES
 
 
 def test_a_group_that_is_alone_may_hold_all_that_there_is() -> None:
