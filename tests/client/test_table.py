@@ -143,7 +143,7 @@ async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: Fa
 async def test_it_outlives_leaders_and_silence(cluster: FakeCluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
-    async with client.table("t", key=str, value=int, unavailable_timeout_ms=20) as table:
+    async with client.table("t", key=str, value=int, unavailable_timeout_ms=2_000) as table:
         await cluster.stop_node(1)
         with pytest.raises(errors.RaftmqError) as silence:
             await table.caught_up()

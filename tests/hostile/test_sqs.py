@@ -157,11 +157,15 @@ async def test_unfinished_bodies_keep_only_large_requests_out_and_only_while_the
         async def passes() -> bool:
             return not await outcome()
 
+        async def outcome_behind_an_unfinished_body() -> str:
+            # If the node reads the large request first, it rejects the unfinished one, so each attempt sends a new one.
+            _, writer = await stack.enter_async_context(sent(node, head(f"Content-Length: {4 * MIB}") + bytes(MIB)))
+            await writer.drain()
+            await sqs.ask("ListQueues")
+            return await outcome()
+
         await until(passes)
-        _, writer = await stack.enter_async_context(sent(node, head(f"Content-Length: {4 * MIB}") + bytes(MIB)))
-        await writer.drain()
-        await sqs.ask("ListQueues")
-        assert await until(outcome) == "RequestThrottled"
+        assert await until(outcome_behind_an_unfinished_body) == "RequestThrottled"
         await sqs.ask("ListQueues")
         await stack.aclose()
         await until(passes)

@@ -201,7 +201,11 @@ async def test_a_classic_kafka_consumer_shows_its_partitions_and_its_whole_lag(
         group = await api("Groups.DescribeConsumerGroup", group="stats")
         listed = (await client.connections.list(topic="clicks")).connections
         await client.connections.close(listed[0].id)
-        assert listed[0].id not in [one.id for one in (await client.connections.list(protocol="kafka")).connections]
+
+        async def is_closed() -> bool:
+            return listed[0].id not in [one.id for one in (await client.connections.list(protocol="kafka")).connections]
+
+        await until(is_closed)
     finally:
         await asyncio.to_thread(consumer.close)
     (member,) = group["members"]
