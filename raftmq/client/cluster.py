@@ -354,7 +354,7 @@ class Cluster(ClientPart):
             try:
                 operation = await self.operation(operation_id)
             except RaftmqError as error:
-                if not error.retriable or loop.time() >= min(deadline, answered_at + OUTAGE_LIMIT_S):
+                if not may_retry_read(error) or loop.time() >= min(deadline, answered_at + OUTAGE_LIMIT_S):
                     raise
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
