@@ -144,7 +144,6 @@ class ProducerBatch:
         """Add a record that has only a value and an optional key, and return a future for its acknowledgement."""
         self._values.append(value)
         self._keys.append(key)
-        self._last_timestamp_ms = 0
         self.count += 1
         self.size += size
         future = self._create_future()
@@ -155,6 +154,7 @@ class ProducerBatch:
         if self._values:
             self._records.append(encode_records(self._keys, self._values))
             self._keys, self._values = [], []
+            self._last_timestamp_ms = 0
 
     def seal(self) -> None:
         """Close the batch by concatenating and compressing its records. Raises InvalidArgument if it has no records or

@@ -228,17 +228,18 @@ class Driver:
             return
         try:
             made, reads = self._replicas.round()
-            if made is not None and (made.ops or made.must_sync or self._handed):
+            if made is not None and not (made.ops or made.must_sync or self._handed):
+                # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
+                self._replicas.persisted(made)
+                made = None
+            for order in reads:
+                self._readers.submit(self._read, order)
+            self.rearm()
+            if made is not None:  # This comes last, so that the storage thread does not wake up to wait for the GIL.
                 made.queued_at = time.monotonic()
                 self._syncing += made.must_sync
                 self._handed += 1
                 self._queue.put(made)
-            elif made is not None:
-                # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
-                self._replicas.persisted(made)
-            for order in reads:
-                self._readers.submit(self._read, order)
-            self.rearm()
         except Exception as error:  # noqa: BLE001
             self.fail(error)
 

@@ -28,6 +28,7 @@ from raftmq.node.io_interfaces import (
     GroupMessage,
     LeaderNotice,
     ListenerAddresses,
+    NodeHeartbeat,
     PeerInfo,
     PutNode,
     PutReplica,
@@ -327,6 +328,8 @@ class ReplicaManager:
     def round(self) -> tuple[Round | None, list[ReadOrder]]:
         """Run one processing pass over the Raft groups that have work, and send their messages. Return the disk writes
         and reads for the caller to execute.
+
+        The messages leave before the caches, timers and waiting requests are updated, so that the peers work meanwhile.
         """
         now = self._clock.tick()
         outbox = self._outbox
@@ -334,17 +337,25 @@ class ReplicaManager:
         self._links.begin()
         if waited := self.elections.hold_next(now) + self._links.next():
             self._dirty.extend(waited)
+        advanced: list[tuple[Replica, bool]] = []
         for group_id in self._dirty.take():
-            group = self._hosted.get(group_id)
-            if group is not None:
-                group.advance(now, outbox)
-                self._written_to.add(group_id)
-                self.maintenance.tails.used(group)
-                self._deadlines.reschedule(group)
-                if group.is_damaged and (row := self.rebuilder.look(group)) is not None:
-                    self._remove(group_id)
-                    self._open(row)
+            if (group := self._hosted.get(group_id)) is not None:
+                advanced.append((group, group.advance(now, outbox)))
         outbox.send_frames(self._transport)
+        for group, has_only_appended in advanced:
+            if self._hosted.get(group.id) is not group:
+                continue  # a callback of another replica has removed it
+            if not has_only_appended:
+                self.progressed(group)
+            elif group.leadership is not None:
+                self._leader_progressed(group)
+                self.barriers.progressed(group)
+            self._written_to.add(group.id)
+            self.maintenance.tails.used(group)
+            self._deadlines.reschedule(group)
+            if group.is_damaged and (row := self.rebuilder.look(group)) is not None:
+                self._remove(group.id)
+                self._open(row)
         if self._leading.untold:
             notices = self._leading.take_notices()
             for node in self.heartbeats.nodes:
@@ -356,14 +367,17 @@ class ReplicaManager:
         This sends the Raft replies that waited for them.
         """
         generations: dict[GroupId, Generation] = {}
+        replicas: list[Replica] = []
         for mark in done.marks:
             generations[mark.group] = mark.generation
             replica = self._hosted.get(mark.group)
             if replica is not None and replica.generation == mark.generation:
                 replica.persisted(mark.term, mark.index)
-                self._progress(replica)
+                replicas.append(replica)
         if done.after:
             self._respond(done.after, generations)
+        for replica in replicas:
+            self._progress(replica)
         for group_id, generation in done.installed:
             if (replica := self._hosted.get(group_id)) is not None and replica.row.generation == generation:
                 replica.switched()
@@ -446,31 +460,20 @@ class ReplicaManager:
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         now = self._clock.tick()
-        restarted = self.heartbeats.heard(peer, now)
-        if self.heartbeats.is_outdated(peer, now):
-            return
-        if restarted:
-            self._forget(peer.node, now, is_new_process=True)
-        source = ReplicaId(peer.node, peer.store)
+        if not self.heartbeats.heard_again(peer, now):
+            restarted = self.heartbeats.heard(peer, now)
+            if self.heartbeats.is_outdated(peer, now):
+                return
+            if restarted:
+                self._forget(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:
-            sender = self.heartbeats.peer(peer.node)
-            before = sender.disk, sender.is_leaving
-            ack, new_terms = self.heartbeats.on_heartbeat(peer, frame.heartbeat)
-            for group_id, term in new_terms:
-                self._step(group_id, Heartbeat(source, self.me, term, LogIndex(0)), now)
-            if not self.heartbeats.defer_ack(peer, frame.heartbeat, ack):
-                self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
-            if (sender.disk, sender.is_leaving) != before:  # this affects whether its replicas are in sync
-                self._watched.update(self._leading.led)
-                self._dirty.extend(self._leading.led)
-                for group_id in sorted(self._leading.led):
-                    self._refresh(self._hosted[group_id], now)
+            self._on_heartbeat(peer, frame.heartbeat, now)
         if frame.heartbeat_ack is not None:
             self.adaptive_timeout.answered(peer.node, frame.heartbeat_ack.sequence, now)
             for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
-                self._step(group_id, HeartbeatReply(source, self.me, term), now)
+                self._step(group_id, HeartbeatReply(ReplicaId(peer.node, peer.store), self.me, term), now)
         for addressed in frame.messages:
-            if addressed.message.source != source:
+            if addressed.message.source != (peer.node, peer.store):
                 continue
             if addressed.group in self._hosted:
                 self._step(addressed.group, addressed.message, now)
@@ -478,6 +481,20 @@ class ReplicaManager:
                 self._early.keep(addressed.group, addressed.message)
         for notice in frame.notices:
             self._leading.learn(notice)
+
+    def _on_heartbeat(self, peer: PeerInfo, heartbeat: NodeHeartbeat, now: Tick) -> None:
+        sender = self.heartbeats.peer(peer.node)
+        before = sender.disk, sender.is_leaving
+        ack, new_terms = self.heartbeats.on_heartbeat(peer, heartbeat)
+        for group_id, term in new_terms:
+            self._step(group_id, Heartbeat(ReplicaId(peer.node, peer.store), self.me, term, LogIndex(0)), now)
+        if not self.heartbeats.defer_ack(peer, heartbeat, ack):
+            self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
+        if (sender.disk, sender.is_leaving) != before:  # this affects whether its replicas are in sync
+            self._watched.update(self._leading.led)
+            self._dirty.extend(self._leading.led)
+            for group_id in sorted(self._leading.led):
+                self._refresh(self._hosted[group_id], now)
 
     def _step(self, group_id: GroupId, message: Message, now: Tick) -> None:
         group = self._hosted.get(group_id)
@@ -492,8 +509,9 @@ class ReplicaManager:
         """Follow up on an event at a replica, such as a message or a completed write. The replica is scheduled for
         processing only if it has something to write or send.
 
-        A leader applies what the input has committed and acknowledges its producers at once. While elections wait for a
-        slot, every input causes a round, because it may have ended another election.
+        A leader applies what the input has committed and acknowledges its producers at once. A follower applies what it
+        had put off until its write was durable. While elections wait for a slot, every input causes a round, because it
+        may have ended another election.
         """
         if replica.leadership is not None:
             if replica.apply_committed(self._outbox):
@@ -502,6 +520,8 @@ class ReplicaManager:
                 self._leading.progressed(replica)
             if self._leading.untold:
                 self._wake()
+        elif replica.apply_committed(self._outbox):
+            self.progressed(replica)
         if replica.needs_round or self.elections.has_waiting:
             self._touch(replica.id)
 
@@ -571,12 +591,16 @@ class ReplicaManager:
         if self._hosted.get(replica.id) is not replica:
             return
         if replica.leadership is not None:
-            self._leading.progressed(replica)
-            if not replica.leadership.settled():
-                self._watched.add(replica.id)
+            self._leader_progressed(replica)
         self.maintenance.progressed(replica)
         self.barriers.progressed(replica)
         self.events.group_progressed(replica)
+
+    def _leader_progressed(self, replica: Replica) -> None:
+        """Acknowledge the producers that can be, and watch the in-sync set for as long as a follower is behind."""
+        self._leading.progressed(replica)
+        if replica.id not in self._watched and replica.leadership is not None and not replica.leadership.settled():
+            self._watched.add(replica.id)
 
     def campaign_allowed(self, replica: Replica) -> bool:
         """Return whether `replica` may request votes now. If not, its election is delayed, for example because too many

@@ -6,7 +6,8 @@ simulator runs exactly this code.
 
     step / propose / tick / persisted / read_done  ──>  advance(outbox)  ──>  Round (disk), frames (peers), reads
 
-A leader's commit needs no write and no message, so it is applied at once (``apply_committed``).
+A leader's commit needs no write and no message, so it is applied at once (``apply_committed``). A follower that has
+entries to write applies its commits in the same way, once the write is durable and the leader has its response.
 
 A failure inside a group (a poison entry, a broken hash chain, unreadable rows) *halts* the replica: it reports the
 reason, and neither sends nor votes again. The node and its other replicas keep running. A failed write is not handled
@@ -21,7 +22,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -113,6 +114,8 @@ class Replica:
         self.compaction_state = CompactionState(segment)
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
+        self._is_apply_deferred = False
+        """Whether this follower has put off applying entries until its last write is durable."""
         self._now = self._rows_due = Tick(0)
         self._rows_due_index = 0
 
@@ -270,34 +273,45 @@ class Replica:
 
     # -- the pump --------------------------------------------------------------------------------------------------
 
-    def advance(self, now: Tick, outbox: RoundOutput) -> None:
+    def advance(self, now: Tick, outbox: RoundOutput) -> bool:
         """Process the replica's pending work: apply committed entries, and add its disk writes, Raft messages and disk
-        reads to `outbox`.
+        reads to `outbox`. Return True if it has only extended its log, so that its state machine is unchanged.
         """
         if self.leadership is not None and self.leadership.accumulator.deadline is not None:
             self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
-            return
+            return True
         self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
+        chain = self._end.chain
         try:
             self._take_all(outbox)
             if self._snapshot is not None:
                 self._switch(outbox)
-            if not self.is_out_of_service:
-                while self._apply(outbox) and self._take_all(outbox):
-                    pass  # what is applied may let the core send or commit more
-                if (made := self.compaction_state.take()) is not None:
-                    self._compact(made, outbox)
-                if self.machine.raft_start > self.row.raft_start:
-                    self._trim(outbox)
-                if self.leadership is not None:
-                    self._replication.fill(self.id, outbox)
-                    self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
+            if self.is_out_of_service:
+                return False
+            has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
+            if has_only_appended and self.leadership is None and not self._is_apply_deferred:
+                # The leader is waiting for this write, but not for the state machine. If the write is slow, the next
+                # round applies the entries.
+                self._is_apply_deferred = True
+            else:
+                while self._apply(outbox):
+                    has_only_appended = False
+                    if not self._take_all(outbox):  # what is applied may let the core send or commit more
+                        break
+            if (made := self.compaction_state.take()) is not None:
+                self._compact(made, outbox)
+            if self.machine.raft_start > self.row.raft_start:
+                self._trim(outbox)
+            if self.leadership is not None:
+                self._replication.fill(self.id, outbox)
+                self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
-        self._owner.progressed(self)
+            return False
+        return has_only_appended
 
     def apply_committed(self, outbox: RoundOutput) -> bool:
         """Apply newly committed entries at once, without waiting for the replica manager's next pass, and return
@@ -563,6 +577,7 @@ class Replica:
         """
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
+        self._is_apply_deferred = False
         if commit - machine.applied_index > APPLY_PER_REPLICA:
             until = LogIndex(machine.applied_index + outbox.reserve_applies(commit - machine.applied_index))
         while (applied := machine.applied_index) < until:

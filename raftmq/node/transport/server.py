@@ -83,8 +83,8 @@ class _Stream(InboundCall):
         self._acked_bytes = 0
         self._acked_at = 0.0
 
-    def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
-        super().receive(data, size, is_last=is_last)
+    def count_received(self, size: int) -> None:
+        super().count_received(size)
         has_progressed = self.received_bytes - self._acked_bytes >= PROGRESS_ACK_BYTES
         if has_progressed and self.connection.loop.time() - self._acked_at >= PROGRESS_ACK_S:
             self.acknowledge()

@@ -151,6 +151,37 @@ async def test_rubbish_costs_at_most_the_connection():
     assert outcomes == {True, False}
 
 
+async def test_the_short_cut_for_a_lone_message_changes_no_response(monkeypatch):
+    """Each read is a frame or a part of one, often damaged, and arrives in any state of the connection and the call."""
+    rng, short_cut, taken = random.Random(7), http2.Connection._read_lone_message, []
+    messages = [framed(b""), framed(b"abc"), framed(bytes(40_000)), framed(b"abc")[:6], b"bc", framed(b"a") * 2]
+    parts = [frames.DataFrame(number, data).serialize() for number in (1, 1, 3) for data in messages]
+    parts += [frames.DataFrame(1, framed(b"end"), flags=["END_STREAM"]).serialize(), opening(3), opening(5, ())]
+
+    def observed(connection, data):
+        taken.append(short_cut(connection, data))
+        return taken[-1]
+
+    def outcome(reads, read_lone_message):
+        monkeypatch.setattr(http2.Connection, "_read_lone_message", read_lone_message)
+        wire = echoing()
+        for data in (GREETING + opening(1), *reads):
+            wire.connection.data_received(data)
+        result = wire.take(), wire.connection.reason, list(wire.connection.calls)
+        wire.connection.close("done")
+        return result
+
+    for _ in range(1_000):
+        reads = []
+        for part in map(bytearray, rng.choices(parts, k=6)):
+            if rng.random() < 0.15:
+                part[rng.randrange(min(len(part), 14))] = rng.choice((0, 1, 5, 8, 0x80))
+            cut = rng.choice((0, 0, 0, 4, 9, 12))
+            reads += filter(None, (bytes(part[:cut]), bytes(part[cut:])))
+        assert outcome(reads, observed) == outcome(reads, lambda *_: False)
+    assert set(taken) == {True, False}
+
+
 async def test_who_asks_on_and_reads_no_answer_is_cut_off(monkeypatch):
     monkeypatch.setattr(http2, "UNREAD_ANSWERS_MAX", 10)
     wire = echoing()

@@ -233,6 +233,16 @@ class NodeHeartbeats:
 
     # -- what other nodes lead -------------------------------------------------------------------------------------
 
+    def heard_again(self, sender: PeerInfo, now: Tick) -> bool:
+        """Record that another frame arrived from a known, live process, which is the usual case. Return False, without
+        recording anything, for any other sender. The caller must then use ``heard`` and ``is_outdated``.
+        """
+        peer = self._peers.get(sender.node)
+        if peer is None or peer.boot != sender.boot or peer.store != sender.store or sender.node in self._dead:
+            return False
+        peer.heard = now
+        return True
+
     def heard(self, sender: PeerInfo, now: Tick) -> bool:
         """Record that a frame from `sender` arrived. Return True if it is from a new process (a restart)."""
         peer = self._peers.get(sender.node)

@@ -6,7 +6,6 @@ one ``on_failure`` if they did not end it themselves.
 
 from __future__ import annotations
 
-import struct
 from collections import deque
 
 from raftmq.config.models import MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES
@@ -18,7 +17,10 @@ from raftmq.node.transport.wire.http2_connection import (
     DATA,
     END_STREAM,
     HEAD,
+    LONE_MESSAGE,
     NO_ERROR,
+    PREFIX,
+    PREFIX_BYTES,
     Connection,
     PartialBuffer,
     Violation,
@@ -31,12 +33,6 @@ forwards any request that it has accepted. Frames aim at 256 KiB; a single large
 CREDIT_BYTES = 64 * 1024
 """Flow-control credit is returned in steps of this size. They are small because each shows the sender that the link is
 alive, even if it is slow and a ping is stuck behind the data."""
-
-_PREFIX = struct.Struct(">BI")
-"""The prefix of a message: its compression flag and its length."""
-_PREFIX_BYTES = _PREFIX.size
-_LONE_MESSAGE = struct.Struct(">IBIBI")
-"""A frame header followed by the prefix of the frame's only message."""
 
 
 class Call:
@@ -94,11 +90,11 @@ class Call:
 
     def send(self, message: bytes) -> None:
         """Send or queue a message. This never blocks and runs no callbacks."""
-        connection, size = self.connection, len(message) + _PREFIX_BYTES
+        connection, size = self.connection, len(message) + PREFIX_BYTES
         if not self.is_open:
             return
         if self._unsent or size > self._room():
-            self._unsent.append(memoryview(_PREFIX.pack(0, len(message)) + message))
+            self._unsent.append(memoryview(PREFIX.pack(0, len(message)) + message))
             while self._unsent and self._send_frame():
                 pass
             if self._unsent:
@@ -106,7 +102,7 @@ class Call:
             return
         self.window -= size
         connection.window -= size
-        connection.write(_LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
+        connection.write(LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
 
     def end(self, trailers: bytes = b"") -> None:
         """Close this side after the queued data. With `trailers`, which the server sends, the whole call ends."""
@@ -174,10 +170,7 @@ class Call:
         """Process the payload of an HTTP/2 DATA frame, or a part of it. `size` is its length for flow control,
         including padding.
         """
-        self.received_bytes += size
-        self._owed += size
-        if self._has_read_all or self._owed > CALL_WINDOW:
-            raise Violation("received data after the end of a call or beyond its flow control window")
+        self.count_received(size)
         if not self._unfinished.held:
             self._read(data)
         elif (whole := self._unfinished.add(data)) is not None:
@@ -187,21 +180,40 @@ class Call:
         elif self._owed >= CREDIT_BYTES:
             self._give_credit()
 
+    @property
+    def is_between_messages(self) -> bool:
+        """Whether no part of the next message has arrived."""
+        return not self._unfinished.held
+
+    def receive_message(self, message: bytes, size: int) -> None:
+        """Process a whole message that came in an HTTP/2 DATA frame of its own, whose length is `size`."""
+        self.count_received(size)
+        self.on_message(message)
+        if self._owed >= CREDIT_BYTES:
+            self._give_credit()
+
+    def count_received(self, size: int) -> None:
+        """Count `size` bytes of data against the call's flow control window."""
+        self.received_bytes += size
+        self._owed += size
+        if self._has_read_all or self._owed > CALL_WINDOW:
+            raise Violation("received data after the end of a call or beyond its flow control window")
+
     def _read(self, data: memoryview) -> None:
         while data and self.is_open:
-            if len(data) < _PREFIX_BYTES:
-                self._unfinished.keep(data, _PREFIX_BYTES)
+            if len(data) < PREFIX_BYTES:
+                self._unfinished.keep(data, PREFIX_BYTES)
                 return
-            is_compressed, size = _PREFIX.unpack_from(data)
+            is_compressed, size = PREFIX.unpack_from(data)
             if is_compressed or size > MAX_MESSAGE_BYTES:
                 too_large = MessageTooLarge(f"a message has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}")
                 self.on_error(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
                 return
-            end = _PREFIX_BYTES + size
+            end = PREFIX_BYTES + size
             if end > len(data):
                 self._unfinished.keep(data, end)
                 return
-            self.on_message(data[_PREFIX_BYTES:end].tobytes())
+            self.on_message(data[PREFIX_BYTES:end].tobytes())
             data = data[end:]
 
     def _give_credit(self) -> None:

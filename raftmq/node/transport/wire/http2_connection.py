@@ -30,6 +30,12 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEAD = struct.Struct(">IBI")
 """A frame header: the length and type packed into one number, the flags, and the stream id."""
 HEAD_BYTES = HEAD.size
+PREFIX = struct.Struct(">BI")
+"""The prefix of a gRPC message: its compression flag and its length."""
+PREFIX_BYTES = PREFIX.size
+LONE_MESSAGE = struct.Struct(">IBIBI")
+"""A frame header followed by the prefix of the frame's only message."""
+LONE_MESSAGE_BYTES = LONE_MESSAGE.size
 DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8
 END_STREAM, END_HEADERS, PADDED = 1, 4, 8
 NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL = 0, 1, 7, 8
@@ -265,10 +271,32 @@ class Connection(asyncio.Protocol):
         if self._send_keepalive is None:
             self._misses = 0
         try:
-            self._read(data)
+            if not self._read_lone_message(data):
+                self._read(data)
         except (Violation, HyperframeError, HPACKError) as error:
             self.write(frames.GoAwayFrame(0, 0 if self._dials else self.newest_call, PROTOCOL_ERROR).serialize())
             self.close(f"the other side violated the HTTP/2 protocol: {error}")
+
+    def _read_lone_message(self, data: bytes) -> bool:
+        """Deliver `data` and return True if it is exactly one DATA frame with exactly one message, as most reads are.
+
+        This is a short cut for ``_read``, which would deliver the same message. It leaves every other case to that
+        method, including errors.
+        """
+        size = len(data) - HEAD_BYTES
+        if not PREFIX_BYTES <= size <= FRAME_BYTES_MAX:
+            return False
+        if self._data_left or self._unfinished.held or self._headers is not None:
+            return False
+        length_and_kind, flags, number, is_compressed, length = LONE_MESSAGE.unpack_from(data)
+        if length_and_kind != size << 8 | DATA or length != size - PREFIX_BYTES or flags or is_compressed:
+            return False
+        call = self.calls.get(number)
+        if call is None or not self._has_settings or not call.is_between_messages:
+            return False
+        self._count_received(size)
+        call.receive_message(data[LONE_MESSAGE_BYTES:], size)
+        return True
 
     def _read(self, data: bytes | bytearray) -> None:
         if self._preface:
@@ -313,12 +341,16 @@ class Connection(asyncio.Protocol):
         self._on_data(number, 0 if self._data_left else flags, part)
         return len(part)
 
-    def _on_data(self, number: int, flags: int, body: memoryview) -> None:
-        size = len(body)
+    def _count_received(self, size: int) -> None:
+        """Count `size` bytes of data against the connection's flow control window, and keep that window open."""
         self._owed += size
         if self._owed > NUMBER_MAX // 2:
             self.write(window_update(0, self._owed))
             self._owed = 0
+
+    def _on_data(self, number: int, flags: int, body: memoryview) -> None:
+        size = len(body)
+        self._count_received(size)
         if flags & PADDED:
             if not size or body[0] >= size:
                 raise Violation("a frame's padding is longer than the frame")
