@@ -337,10 +337,8 @@ class ReplicaManager:
         self._links.begin()
         if waited := self.elections.hold_next(now) + self._links.next():
             self._dirty.extend(waited)
-        advanced: list[tuple[Replica, bool]] = []
-        for group_id in self._dirty.take():
-            if (group := self._hosted.get(group_id)) is not None:
-                advanced.append((group, group.advance(now, outbox)))
+        scheduled = filter(None, map(self._hosted.get, self._dirty.take()))
+        advanced = [(group, group.advance(now, outbox)) for group in scheduled]
         outbox.send_frames(self._transport)
         for group, has_only_appended in advanced:
             if self._hosted.get(group.id) is not group:

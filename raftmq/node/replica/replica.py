@@ -292,9 +292,7 @@ class Replica:
             if self.is_out_of_service:
                 return False
             has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
-            if has_only_appended and self.leadership is None and not self._is_apply_deferred:
-                # The leader is waiting for this write, but not for the state machine. If the write is slow, the next
-                # round applies the entries.
+            if has_only_appended and self.leadership is None and self._may_defer_apply():
                 self._is_apply_deferred = True
             else:
                 while self._apply(outbox):
@@ -312,6 +310,15 @@ class Replica:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
             return False
         return has_only_appended
+
+    def _may_defer_apply(self) -> bool:
+        """Return whether a follower may apply its new commits after its write instead of before. The leader is waiting
+        for the write, but not for the state machine.
+
+        The commit then stays unseen, so the completed write leads to ``apply_committed`` or to another round. It is not
+        deferred twice, so that a slow disk delays the state machine by one round at most.
+        """
+        return self.node.commit_index != self._commit_seen and not self._is_apply_deferred
 
     def apply_committed(self, outbox: RoundOutput) -> bool:
         """Apply newly committed entries at once, without waiting for the replica manager's next pass, and return
