@@ -16,7 +16,7 @@ from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
-from raftmq.core.state_machine_factory import LogMachine, new_machine
+from raftmq.core.state_machine_factory import AnyMachine, LogMachine, new_machine
 from raftmq.node.backup.file_format import (
     DamagedBackup,
     FileEntry,
@@ -186,7 +186,7 @@ class PartitionParts:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
     def __init__(self, directory: Path, held: PartitionContents, generation: Generation) -> None:
-        self._name = held.name
+        self._directory, self._held, self._name = directory, held, held.name
         self._parts = read_parts(directory, held.file)
         self._state: list[SnapshotState] = []
         head = next(self._parts, None)
@@ -203,6 +203,10 @@ class PartitionParts:
             raise DamagedBackup(f"{self._name} has no complete snapshot")
         with _naming(self._name):
             self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
+
+    def final_machine(self) -> AnyMachine:
+        """Return the state machine as of the backup's last entry. Call this after ``entries`` is exhausted."""
+        return self.snapshot.machine if self._held.tail is None else read_machine(self._directory, self._held)
 
     def entries(self) -> Iterator[list[WriteOp]]:
         """Yield the storage writes that restore this partition's compacted segment and log, one part of the backup file
@@ -332,7 +336,7 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
         parts = PartitionParts(directory, held, Generation(1))
         for _ in parts.entries():
             pass
-        machine = parts.snapshot.machine if held.tail is None else read_machine(directory, held)
+        machine = parts.final_machine()
     except DamagedBackup as damage:
         return PartitionCheck(held, problem=str(damage))
     return PartitionCheck(held, machine.log_start_offset, machine.next_offset)

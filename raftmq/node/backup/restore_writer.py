@@ -26,7 +26,7 @@ from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
+from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_tail
 from raftmq.node.backup.file_format import NoBackup
 from raftmq.node.backup.restore_log_fixups import LogAppender, adapt
 from raftmq.node.backup.restore_plan import RestorePlan, plan
@@ -181,7 +181,7 @@ def fill(
         for entries in read_tail(backup.directory, partition):  # The node applies them when it starts.
             writer.write([PutEntries(snapshot.generation, entries)])
             end = entries[-1]
-        machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
+        machine = parts.final_machine()
         assert not isinstance(machine, MetadataMachine)
         log = LogAppender(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
