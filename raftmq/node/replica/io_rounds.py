@@ -10,15 +10,16 @@ from itertools import islice
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
+from raftmq.core.raft.config import RaftConfig
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, Transport, WriteOp
 
 AT_ONCE = 16
 """Number of waiting groups that retry per link and round."""
-APPLY_PER_ROUND = 1024
+APPLY_PER_ROUND = RaftConfig().max_inflight_entries
 """Number of entries that the replicas of a node may apply from their backlogs in one round, before the event loop
-serves heartbeats and clients again. It equals a follower's replication window (``RaftConfig.max_inflight_entries``), so
-a replica that catches up alone applies entries as fast as it receives them."""
+serves heartbeats and clients again. It equals a follower's replication window, so a replica that catches up alone
+applies entries as fast as it receives them."""
 APPLY_PER_REPLICA = 32
 """Number of entries that a replica may apply in any round, so that another replica's backlog cannot starve it."""
 

@@ -313,12 +313,12 @@ class Replica:
 
     def _may_defer_apply(self) -> bool:
         """Return whether a follower may apply its new commits after its write instead of before. The leader is waiting
-        for the write, but not for the state machine.
+        for the write, but not for the state machine. A follower that lags behind the commit index gains nothing by it.
 
         The commit then stays unseen, so the completed write leads to ``apply_committed`` or to another round. It is not
         deferred twice, so that a slow disk delays the state machine by one round at most.
         """
-        return self.node.commit_index != self._commit_seen and not self._is_apply_deferred
+        return self._commit_seen < self.node.commit_index <= self.node.persisted_index and not self._is_apply_deferred
 
     def apply_committed(self, outbox: RoundOutput) -> bool:
         """Apply newly committed entries at once, without waiting for the replica manager's next pass, and return

@@ -47,27 +47,28 @@ def test_a_lone_record_costs_its_leader_a_round_to_append_it_and_one_to_announce
     assert sorted(rounds)[5] == 2, "an answer that commits nothing needs no round"
 
 
-def send_two_records_past_a_slow_follower(world: World):
-    """Commit a record without node 3, and let the next append tell that node about the commit."""
+def defer_a_commit():
+    """Commit a record, and let the next append tell node 3 about that while its disk is slow."""
+    world = World(commit_notify_delay=50).create_group()
     assert world.elect() == 1
-    assert world.run(1_000, world.equal)
-    world.slow_disk[3] = 500
-    first = world.produce(1, b"a", acks=Acks.QUORUM)
+    first, follower = world.produce(1, b"a"), world.group(3)
     assert world.run(100, lambda: bool(first))
-    world.produce(1, b"b", acks=Acks.QUORUM)
-    return world.group(3)
-
-
-def test_a_follower_writes_new_entries_before_it_applies_earlier_ones(world: World) -> None:
-    follower = send_two_records_past_a_slow_follower(world)
+    world.slow_disk[3] = 500
+    world.produce(1, b"b")
     assert world.run(100, lambda: follower.end_offset == 2)
+    return world, follower
+
+
+def test_a_follower_writes_new_entries_before_it_applies_earlier_ones() -> None:
+    _, follower = defer_a_commit()
     assert follower.node.commit_index > follower.machine.applied_index
 
 
-def test_a_follower_with_a_slow_disk_applies_commits_without_waiting_for_it(world: World) -> None:
-    follower = send_two_records_past_a_slow_follower(world)
-    assert world.run(400, lambda: follower.machine.next_offset == 2)
-    assert follower.node.persisted_index < follower.machine.applied_index
+def test_a_follower_with_a_slow_disk_defers_applying_only_once() -> None:
+    world, follower = defer_a_commit()
+    world.produce(1, b"c")
+    assert world.run(100, lambda: follower.end_offset == 3)
+    assert follower.machine.applied_index == follower.node.commit_index
 
 
 def test_quorum_answers_without_the_slowest_and_all_waits_until_it_is_out_of_sync(world: World) -> None:

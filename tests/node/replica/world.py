@@ -107,12 +107,24 @@ class Events(ReplicaEvents):
 class World:
     """Message delay 1 to 4 ms, sync delay 1 to 5 ms, drawn from the seed. ``cut`` holds directed links that drop."""
 
-    def __init__(self, nodes: int = 3, seed: int = 1, tail_bytes: int = 1 << 20, held_bytes_max: int = 1 << 40) -> None:
+    def __init__(
+        self,
+        nodes: int = 3,
+        seed: int = 1,
+        tail_bytes: int = 1 << 20,
+        held_bytes_max: int = 1 << 40,
+        commit_notify_delay: int = 0,
+    ) -> None:
         self.time = Time()
         self.rng = Random(seed)
         self.cut: set[tuple[NodeId, NodeId]] = set()
         self._settings = ReplicaSettings(
-            RaftConfig(election_timeout=1000, heartbeat_interval=100, group_heartbeats=False),
+            RaftConfig(
+                election_timeout=1000,
+                heartbeat_interval=100,
+                group_heartbeats=False,
+                commit_notify_delay=commit_notify_delay,
+            ),
             tail_bytes=tail_bytes,
             held_bytes_max=held_bytes_max,
         )
