@@ -690,10 +690,15 @@ class ReceiveResponse(_message.Message):
     ACKED_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
+    OFFERS_STREAM_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """Messages that are ready in the partition after these were leased, unseen ones included."""
     single_active_worker: _builtins.bool
     """The group has `single_active_worker`: a worker that stops should `leave`, so that the next need not wait."""
+    offers_stream: _builtins.bool
+    """The node that was called accepts further Receive requests on a Work stream: see
+    `WorkRequest.receive_timeout_ms`. It does not offer this while the cluster has quotas.
+    """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -727,10 +732,11 @@ class ReceiveResponse(_message.Message):
         acked: Global___AckResponse | None = ...,
         ready: _builtins.int = ...,
         single_active_worker: _builtins.bool = ...,
+        offers_stream: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "waited", b"waited"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "offers_stream", b"offers_stream", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1351,8 +1357,15 @@ class WorkRequest(_message.Message):
     PARK_FIELD_NUMBER: _builtins.int
     EXTEND_FIELD_NUMBER: _builtins.int
     ACK_AND_PUBLISH_FIELD_NUMBER: _builtins.int
+    RECEIVE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     """An opaque client value that is echoed in the settlement's result."""
+    receive_timeout_ms: _builtins.int
+    """If the first message sets this, the stream carries only Receive calls, which take less time
+    there than as unary calls. Every message then sets it to the call's deadline, and has the whole
+    request in `subscription`. Each call is answered with `messages` before the next is read, and
+    an error ends the stream. Use this only after `ReceiveResponse.offers_stream`.
+    """
     @_builtins.property
     def subscription(self) -> Global___ReceiveRequest:
         """Set in the first message only. Its `max_messages`, `max_bytes` and `max_wait` are ignored."""
@@ -1390,10 +1403,11 @@ class WorkRequest(_message.Message):
         park: Global___ParkRequest | None = ...,
         extend: Global___ExtendRequest | None = ...,
         ack_and_publish: Global___AckAndPublishRequest | None = ...,
+        receive_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "ack_and_publish", b"ack_and_publish", "credit", b"credit", "extend", b"extend", "park", b"park", "release", b"release", "request", b"request", "retry", b"retry", "subscription", b"subscription"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "ack_and_publish", b"ack_and_publish", "correlation_id", b"correlation_id", "credit", b"credit", "extend", b"extend", "park", b"park", "release", b"release", "request", b"request", "retry", b"retry", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "ack_and_publish", b"ack_and_publish", "correlation_id", b"correlation_id", "credit", b"credit", "extend", b"extend", "park", b"park", "receive_timeout_ms", b"receive_timeout_ms", "release", b"release", "request", b"request", "retry", b"retry", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["subscription", "credit", "ack", "release", "retry", "park", "extend", "ack_and_publish"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015

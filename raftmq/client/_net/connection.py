@@ -280,7 +280,8 @@ class NodeChannel:
         link = self._link()
 
         def start(left_ms: int, more_ms: int) -> Awaitable[Response]:
-            started: Awaitable[Response] = link.on(method)(
+            send: Any = link.receives(self.queue) if method is self.queue.Receive else link.on(method)
+            started: Awaitable[Response] = send(
                 request, timeout=(left_ms + more_ms) / 1000, metadata=self._session.metadata
             )
             return started

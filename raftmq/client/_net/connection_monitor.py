@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
+from raftmq.client._net.receive_streams import ReceiveStreams
+
 if TYPE_CHECKING:
     from raftmq.common.tls.pem import Pems
 
@@ -133,6 +135,7 @@ class Link:
         self._lost = lost
         self._load_s = load_s
         self._methods: dict[Method, Any] = {}
+        self._receives: ReceiveStreams | None = None
         self.channel = dial(self._options)
         self.shown: Pems | None = None
         """The certificates with which the connection was made, or older ones."""
@@ -153,6 +156,12 @@ class Link:
             make = getattr(self.channel, method.kind)
             found = self._methods[method] = make(method.name, method.serialize, method.parse)
         return found
+
+    def receives(self, queue: Any) -> ReceiveStreams:
+        """Return a callable that sends Receive requests over this connection. `queue` is the service's stub."""
+        if self._receives is None:
+            self._receives = ReceiveStreams(self.on(queue.Receive), self.on(queue.Work))
+        return self._receives
 
     def begin(self, probe_after_s: float | None = None) -> None:
         """Record the start of a gRPC call. If the node does not respond for `probe_after_s` seconds (by default
@@ -187,6 +196,8 @@ class Link:
     async def close(self) -> None:
         """Close the connection and end its calls. Idempotent."""
         self._stop_timer()
+        if self._receives is not None:
+            self._receives.close()
         probe, self._probe_task = self._probe_task, None
         if probe is not None and probe is not asyncio.current_task():
             probe.cancel()

@@ -191,6 +191,8 @@ class ReceiveMethod:
                 await self._view.local_partitions.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
+        # Quotas delay the messages of a stream, whereas they reject a unary call.
+        response.offers_stream = not (context.forwarded or self._dispatcher.quotas.active)
         if statuses is not None:
             response.acked.SetInParent()
             add_statuses(response.acked, statuses)
