@@ -617,7 +617,7 @@ class ReceiveCalls:
         response, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
         self._is_in_line = response.single_active_worker
         lease = Lease(response.lease.ToMilliseconds(), leased)
-        return [QueueMessage(self._worker, wire, lease) for wire in response.messages]
+        return [QueueMessage(self._worker, wire, lease) for wire in response.messages[:]]
 
 
 class _Reservation:

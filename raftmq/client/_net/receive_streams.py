@@ -59,11 +59,7 @@ class ReceiveStreams:
         self._avoid_until = 0.0
 
     async def __call__(
-        self,
-        request: queue_pb2.ReceiveRequest,
-        *,
-        timeout: float,  # noqa: ASYNC109  the signature of a gRPC method
-        metadata: Metadata | None,
+        self, request: queue_pb2.ReceiveRequest, *, timeout: float, metadata: Metadata | None
     ) -> queue_pb2.ReceiveResponse:
         """Send `request`, and return its response. Raises AioRpcError or RaftmqError."""
         key = (request.topic, request.group, request.worker, request.partition)

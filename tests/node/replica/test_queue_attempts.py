@@ -11,7 +11,7 @@ import pytest
 from raftmq.common.ids import QueueId
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues.commands import SettleKind, Status
-from raftmq.errors import QueuePaused
+from raftmq.errors import DeadlineExceeded, QueuePaused
 from raftmq.node.replica.queues import pending_receives
 from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
@@ -81,6 +81,21 @@ def test_messages_are_acknowledged_in_the_entry_that_leases_the_next_ones(queue:
     assert statuses == [Status.OK, Status.OK, Status.LEASE_EXPIRED]
     assert [delivery.offset for delivery in received.deliveries] == [2]
     assert (queue.leased, queue.machine.applied_index - entries) == (1, 1)
+
+
+def test_the_new_lease_is_released_if_the_acknowledgement_fails(queue: Asked) -> None:
+    for value in (b"0", b"1", b"2"):
+        queue.produce(queue.lead, value)
+    first = queue.ask("a")
+    tokens = [DeliveryToken(delivery.lease, delivery.offset, first.secret) for delivery in first.deliveries]
+    acks, request = SettleRequest(tokens, SettleKind.ACK, timeout_ms=0), ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
+    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.ack_and_receive(acks, request))
+    task = queue.process(queue.lead).loop.create_task(work)
+    queue.until(task.done)
+    assert isinstance(task.exception(), DeadlineExceeded)
+    queue.pass_time(1)
+    assert queue.leased == 0
+    assert [delivery.offset for delivery in queue.ask("b").deliveries] == [2]
 
 
 def test_who_asks_again_takes_the_place_of_a_call_that_waits(queue: Asked) -> None:

@@ -45,12 +45,12 @@ from raftmq.internal.v1 import queues_pb2
 
 
 def command_to_proto(command: QueueCommand) -> queues_pb2.QueueCommand:
-    return queues_pb2.QueueCommand(ops=[_op_to_proto(op) for op in command.ops])
+    return queues_pb2.QueueCommand(ops=list(map(_op_to_proto, command.ops)))
 
 
 def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
     """Decode a queue command. Raises ValueError for an operation that no correct leader proposes."""
-    return QueueCommand(tuple([_op_from_proto(op) for op in message.ops]))
+    return QueueCommand(tuple(map(_op_from_proto, message.ops[:])))
 
 
 def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
@@ -217,7 +217,7 @@ def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
 
 
 def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
-    keys, offsets = tuple(message.processed_keys), tuple(message.offsets)
+    keys, offsets = tuple(message.processed_keys[:]), tuple(message.offsets[:])
     _require(
         not keys or len(keys) == len(offsets),
         f"an acknowledgement with {len(keys)} idempotency keys for {len(offsets)} records",

@@ -86,8 +86,8 @@ class OffsetSet:
         """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the
         range.
         """
-        if after - first <= WIDTH:
-            return sum(self._take(number, mask) for number, mask in _masks(first, after))
+        if first < after and first >> SHIFT == (after - 1) >> SHIFT:
+            return self._take(first >> SHIFT, ((1 << (after - first)) - 1) << (first & _LAST))
         low = bisect_left(self._order, first >> SHIFT)
         numbers = self._order[low : bisect_left(self._order, ((after - 1) >> SHIFT) + 1)]
         taken = 0
@@ -107,12 +107,16 @@ class OffsetSet:
     def take_lowest(self, most: int) -> array[int]:
         """Take out up to `most` offsets, the lowest ones."""
         taken = array("Q")
-        for first, after in self.runs():
-            after = min(after, first + most - len(taken))
-            taken.extend(range(first, after))
-            if len(taken) == most:
-                break
-        self.discard_sorted(taken)
+        while self._order and len(taken) < most:
+            number = self._order[0]
+            page, mask = self._pages[number], 0
+            for first, after in _runs(number, page):
+                count = min(after - first, most - len(taken))
+                taken.fromlist(list(range(first, first + count)))
+                mask |= ((1 << count) - 1) << (first & _LAST)
+                if len(taken) == most:
+                    break
+            self._take(number, mask)
         return taken
 
     def part(self, first: int, width: int) -> int:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import islice
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
@@ -26,6 +27,9 @@ WIDTH = 1 << SHIFT
 """The number of records in a page."""
 _LAST = WIDTH - 1
 _BYTES = {"Q": 8, "I": 4, "B": 1}
+
+
+_pages_of = attrgetter("pages")
 
 
 class Column:
@@ -117,7 +121,7 @@ class Records:
             self.changed.add(offset >> SHIFT)
 
     def __bool__(self) -> bool:
-        return any(column.pages for column in self._columns.values())
+        return any(map(_pages_of, self._columns.values()))
 
     def drop(self, number: int) -> None:
         for column in self._columns.values():

@@ -20,7 +20,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -35,10 +34,11 @@ from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
-from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most, milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.replica.queues.group_leader import GRANT_TIMEOUT_MS
 from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
@@ -86,13 +86,14 @@ def unpack_token(token: bytes) -> DeliveryToken:
 
 def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
     """Decode many validated delivery tokens at once, without the cost of a Python function call for each."""
-    return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
+    return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens[:]))))
 
 
 def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
     """Return the partition of `tokens` if they all have the same one, else None. This is the fast, common case."""
     copied = tokens[:]
-    if set(map(len, copied)) != {_TOKEN.size} or len(set(map(itemgetter(slice(_PARTITION.size)), copied))) != 1:
+    # The partition comes first in a token, so if the lowest and the highest token share it, all tokens do.
+    if set(map(len, copied)) != {_TOKEN.size} or min(copied)[: _PARTITION.size] != max(copied)[: _PARTITION.size]:
         return None
     version, partition = _PARTITION.unpack_from(copied[0])
     return PartitionId(partition) if version == TOKEN_VERSION else None
@@ -182,7 +183,8 @@ class ReceiveMethod:
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
         if request.acks:
-            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, limit_ms)
+            commit_ms = min(limit_ms, asked.wait_ms + GRANT_TIMEOUT_MS)
+            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, commit_ms)
             statuses, received = await leader.ack_and_receive(acks, asked)
         else:
             received = await leader.receive(asked)
@@ -212,8 +214,9 @@ class ReceiveMethod:
 
     @staticmethod
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
-        lasts, waited = milliseconds(received.lease_ms), milliseconds(received.waited_ms)
-        response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
+        response = queue_pb2.ReceiveResponse(header=header, ready=received.ready)
+        response.lease.FromMilliseconds(received.lease_ms)
+        response.waited.FromMilliseconds(received.waited_ms)
         # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
         add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:

@@ -92,6 +92,8 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
     """Return the status of each of the `count` delivery tokens in an acknowledge or reject request, in request order.
     `answers` has one result for each lease in `leases`.
     """
+    if len(answers) == 1 and isinstance(answers[0], Settled):
+        return list(answers[0].statuses)
     statuses = [Status.LEASE_EXPIRED] * count
     for answer, positions in zip(answers, leases.values(), strict=True):
         if isinstance(answer, Settled):

@@ -14,12 +14,12 @@ not get an empty response before the group has seen all records up to the horizo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice
 from math import ceil, floor, inf
-from operator import methodcaller
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
@@ -71,6 +71,7 @@ from raftmq.node.replica.queues.request_types import (
 )
 from raftmq.node.replica.queues.settings import age_of, settings_of
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
+from raftmq.v1 import types_pb2
 
 if TYPE_CHECKING:
     from raftmq.node.replica.queues.queue_leader import QueueLeader
@@ -85,7 +86,18 @@ GRANT_TIMEOUT_MS = 5_000
 PAUSED_RETRY_MS = 1_000
 UNREADABLE = "UNREADABLE"
 """The reason given for parking a record whose batch does not match its header."""
-_byte_size = methodcaller("ByteSize")
+
+
+class _Call(NamedTuple):
+    """One attempt of a receive call. Times are by the event loop's clock."""
+
+    pending: PendingReceive
+    answer: asyncio.Future[tuple[Granted, bytes]]
+    """The lease and its secret. A retry replaces the future in `pending`, but not this one."""
+    arrived: float
+    deadline: float
+    """When the attempt stops waiting for its lease to be committed."""
+    is_repeated: bool
 
 
 class QueueGroupLeader:
@@ -163,6 +175,23 @@ class QueueGroupLeader:
         if request.leaves:
             self._leave(request.worker)
             return Received(b"", 0, 0, [], self.ready)
+        with self._calling(request) as call:
+            return await self._received(call)
+
+    async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
+        """Acknowledge or reject messages and receive new ones in one call, sharing one log entry if messages are ready.
+        If the acknowledgement or rejection fails, the newly leased messages are released.
+        """
+        if request.leaves or self.record.settings.paused:
+            return await self.settle(acks), await self.receive(request)
+        with self._calling(request) as call:
+            return await self.settle(acks), await self._received(call)
+
+    @contextmanager
+    def _calling(self, request: ReceiveRequest) -> Iterator[_Call]:
+        """Add a receive call to those that wait for messages, or take over the call that it retries. Abandon the call
+        if the block raises. Raises QueuePaused.
+        """
         loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
         arrived = loop.time()
         if request.reuses_id:
@@ -180,10 +209,7 @@ class QueueGroupLeader:
         if timer is None:
             self.end_wait(pending)
         try:
-            granted, secret = await _granted(answer, request.wait_ms + GRANT_TIMEOUT_MS)
-            if is_repeated:
-                granted = still_leased(self.state, granted, secret, self.leader.stamp()[0])
-            deliveries = await self._deliver(granted, secret, pending.request.bytes)
+            yield _Call(pending, answer, arrived, arrived + (request.wait_ms + GRANT_TIMEOUT_MS) / 1000, is_repeated)
         except BaseException as error:
             if pending.answer is answer:  # otherwise a retry has taken over the call
                 self._abandon(pending)
@@ -193,6 +219,14 @@ class QueueGroupLeader:
         finally:
             if timer is not None:
                 timer.cancel()
+
+    async def _received(self, call: _Call) -> Received:
+        """Wait for the lease of a receive call, and read its messages."""
+        pending, answer, arrived, deadline, is_repeated = call
+        granted, secret = await _granted(answer, deadline)
+        if is_repeated:
+            granted = still_leased(self.state, granted, secret, self.leader.stamp()[0])
+        deliveries = await self._deliver(granted, secret, pending.request.bytes)
         waited_ms = floor((pending.proposed - arrived) * 1000)  # below 0: the lease is older than this call
         lease_ms = max(0, pending.request.lease_ms + min(0, waited_ms))
         return Received(secret, lease_ms, max(0, waited_ms), deliveries, self.ready)
@@ -215,16 +249,6 @@ class QueueGroupLeader:
         if (line := self._update_line()) is not None:
             line.leave(worker)
         self.leader.wake()
-
-    async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
-        """Acknowledge or reject messages and receive new ones in one call, sharing one log entry if messages are ready.
-        If the acknowledgement or rejection fails, the newly leased messages are released.
-        """
-        settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
-        try:
-            return await asyncio.gather(settling, receiving)
-        finally:
-            receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
         """Add a receive call to those that are waiting for messages."""
@@ -313,7 +337,7 @@ class QueueGroupLeader:
             if batch is None or not batch.is_readable:
                 return None
             records = batch.records[first - batch.base_offset : end - batch.base_offset]
-            max_bytes -= sum(map(_byte_size, records))
+            max_bytes -= sum(map(types_pb2.Record.ByteSize, records))
             if max_bytes <= 0:
                 return None
             deliveries += first_deliveries(granted.lease, first, records, batch.wall_ms, granted.wall_ms)
@@ -638,9 +662,11 @@ class QueueGroupLeader:
             _log.info("circuit breaker closed", **fields)
 
 
-async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int) -> tuple[Granted, bytes]:
+async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], deadline: float) -> tuple[Granted, bytes]:
     try:
-        async with asyncio.timeout(limit_ms / 1000):
+        if answer.done():
+            return answer.result()
+        async with asyncio.timeout_at(deadline):
             return await asyncio.shield(answer)
     except TimeoutError:
         raise DeadlineExceeded(

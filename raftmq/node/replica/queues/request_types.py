@@ -119,10 +119,10 @@ class SettleRequest:
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
         """Return one Settle operation per lease. `leases` maps each lease to the positions of its delivery tokens in
         this request."""
-        keys = self.processed_keys
+        keys, offsets = self.processed_keys, list(map(itemgetter(1), self.tokens))
         return [
             Settle(
-                queue, LeaseId(lease), secret, self.kind, [self.tokens[position].offset for position in positions],
+                queue, LeaseId(lease), secret, self.kind, list(map(offsets.__getitem__, positions)),
                 self.delay_ms, self.reason, self.error, [keys[position] for position in positions] if keys else (),
                 self.undelivered,
             )
