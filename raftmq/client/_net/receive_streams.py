@@ -136,5 +136,7 @@ def _is_from_older_release(error: BaseException) -> bool:
     """Return whether a node took the request for an invalid subscription, as after it was restarted with an older
     release.
     """
-    trailers = error.trailing_metadata() if isinstance(error, grpc.aio.AioRpcError) else None
-    return trailers is not None and (grpc_status.FIELD_TRAILER, "subscription.attempt_id") in tuple(trailers)
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return False
+    trailers: Any = error.trailing_metadata() or ()
+    return (grpc_status.FIELD_TRAILER, "subscription.attempt_id") in tuple(trailers)
