@@ -26,7 +26,7 @@ from raftmq.core.partition.queues.commands import (
     Settle,
     Sweep,
 )
-from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, QueueSettings
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2
@@ -135,7 +135,7 @@ def version_of(command: PartitionCommand) -> int:
         return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
     if any(map(_needs_due_version, command.ops)):
         return DUE_VERSION
-    return max((_version_of_op(op) for op in command.ops), default=QUEUE_VERSION)
+    return max(map(_version_of_op, command.ops), default=QUEUE_VERSION)
 
 
 def _needs_due_version(op: QueueOp) -> bool:
@@ -152,30 +152,36 @@ def _needs_due_version(op: QueueOp) -> bool:
 
 def _version_of_op(op: QueueOp) -> int:
     match op:
-        case Configure(settings=settings) if settings.rules >= TIMED_RULES:
-            return TIMED_VERSION
-        case Sweep() | Retime() | Settle(undelivered=True):
-            return SWEEP_VERSION
-        case Grant(run_max=run_max) if run_max:
-            return SWEEP_VERSION
-        case Configure(settings=settings) if settings.needs_sweeps:
+        case Settle():
+            return SWEEP_VERSION if op.undelivered else QUEUE_VERSION
+        case Grant():
+            return SWEEP_VERSION if op.run_max else QUEUE_VERSION
+        case Enqueue(is_gap=True):
+            return MIRROR_VERSION
+        case Enqueue():
+            return RESERVE_VERSION if op.hidden else QUEUE_VERSION
+        case Configure():
+            return _version_of_settings(op.settings)
+        case Sweep() | Retime():
             return SWEEP_VERSION
         case Routed(parked_ticks=ticks) if ticks:
             return PARKINGS_VERSION
-        case Configure(settings=settings) if settings.rules:
-            return RULES_VERSION
-        case Configure(settings=settings) if settings.drain_parts > 1:
-            return SHARES_VERSION
         case Drop():
             return DEPTHS_VERSION
         case Reserve():
             return RESERVE_VERSION
-        case Enqueue(is_gap=True):
-            return MIRROR_VERSION
-        case Enqueue(hidden=hidden) if hidden:
-            return RESERVE_VERSION
         case _:
             return QUEUE_VERSION
+
+
+def _version_of_settings(settings: QueueSettings) -> int:
+    if settings.rules >= TIMED_RULES:
+        return TIMED_VERSION
+    if settings.needs_sweeps:
+        return SWEEP_VERSION
+    if settings.rules:
+        return RULES_VERSION
+    return SHARES_VERSION if settings.drain_parts > 1 else QUEUE_VERSION
 
 
 def encode(command: PartitionCommand) -> bytes:

@@ -145,9 +145,10 @@ def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
         message = message_class.FromString(body)
     except DecodeError:
         raise ValueError(f"the {len(body)} bytes are not a valid {message_class.DESCRIPTOR.name} message") from None
-    unknown = unknown_field(message)
-    if unknown is not None:
-        raise ValueError(f"{unknown} is not known to this version")
+    size = message.ByteSize()
+    message.DiscardUnknownFields()  # This searches nested messages much faster than `unknown_field`.
+    if message.ByteSize() != size:
+        raise ValueError(f"{unknown_field(message_class.FromString(body))} is not known to this version")
     return message
 
 
