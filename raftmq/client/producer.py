@@ -25,10 +25,6 @@ from raftmq.core.records.protobuf_wire import encode_headers, encode_with_header
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
 from raftmq.v1 import broker_pb2
 
-YIELD_BYTES = 16 * 1024
-"""`enqueue` lets other tasks run after this many bytes. Sending a batch takes several passes of the event loop, so with
-one pass per batch, batches would pile up in the buffer while the cluster is idle."""
-
 
 class Producer:
     """Appends records to a topic. Create it with `Client.producer`; leaving its ``async with`` block flushes it.
@@ -61,7 +57,7 @@ class Producer:
         """The topics of `_image` when they were last read. A newer mapping may have other limits or partitions."""
         self._topic: TopicDescription | None = None
         self._max_record_bytes = 0
-        self._max_batch_bytes = self._yield_bytes = 0
+        self._max_batch_bytes = 0
         self._needs_keys = False
         self._sticky = -1
         """The partition for records without a key until its batch is full, or -1 if none is chosen yet."""
@@ -144,7 +140,7 @@ class Producer:
             await self._budget.take(size)
         receipt = self._append(data, size, timestamp, priority, key, partition)
         self._bytes_since_yield += size
-        if self._bytes_since_yield >= self._yield_bytes:
+        if self._bytes_since_yield >= self._max_batch_bytes:
             # While the buffer has space, nothing here suspends. A loop that only calls `enqueue` would starve all other
             # tasks, including those that send its records.
             self._bytes_since_yield = 0
@@ -312,7 +308,7 @@ class Producer:
         if (
             not self._open
             or (key is not None and type(key) is not bytes)
-            or self._bytes_since_yield >= self._yield_bytes
+            or self._bytes_since_yield >= self._max_batch_bytes
             or self._image.topics is not self._topics
             or self._affinity.is_elsewhere()
         ):
@@ -446,7 +442,6 @@ class Producer:
         self._partitions = len(topic.partitions)
         self._max_record_bytes = self._record_bytes(topic)
         self._max_batch_bytes = min(most, self._max_record_bytes)
-        self._yield_bytes = min(YIELD_BYTES, self._max_batch_bytes)
         self._needs_keys = not topic.deletes
         if self._needs_keys:
             self._sticky = -1  # so that records without a key take the slow path

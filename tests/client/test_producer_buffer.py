@@ -81,22 +81,6 @@ async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: FakeCluste
         assert producer.buffered_bytes < 32 << 20, "there was room all the time"
 
 
-async def test_a_loop_of_enqueues_gives_the_sender_many_turns_per_batch(cluster: FakeCluster, client: Client) -> None:
-    """Sending a batch takes several passes of the event loop. With fewer, batches would pile up in the buffer."""
-    cluster.create("t")
-    loop, passes = asyncio.get_running_loop(), []
-
-    def count_pass() -> None:
-        passes.append(loop.call_soon(count_pass))
-
-    async with client.producer("t", max_batch_bytes=256 * 1024) as producer:
-        count_pass()
-        for _ in range(256):
-            await producer.enqueue(bytes(1024))
-        passes[-1].cancel()
-    assert len(passes) >= 10
-
-
 async def test_who_stops_waiting_for_room_leaves_the_line(cluster: FakeCluster, client: Client) -> None:
     cluster.create("t")
     gate = asyncio.Event()
