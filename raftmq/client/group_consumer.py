@@ -515,7 +515,11 @@ class GroupConsumer:
         await stop(owned.fetcher for owned in removed)
 
     async def _assign(self, new: Assignment) -> None:
-        """Start reading newly assigned partitions, each at the consumer group's committed offset."""
+        """Start reading newly assigned partitions, each at the consumer group's committed offset.
+
+        Nothing is awaited between the last check of the assignment and ``on_assigned``, so the callback is never called
+        for a partition that this consumer already knows to be revoked or lost.
+        """
         self._taking, member_id = new, self._membership.member_id
         try:
             await self._commits.fetch(new)
@@ -527,6 +531,8 @@ class GroupConsumer:
                 # one.
                 raise_first(await self._commits.commit(starts))
                 starts = {key: self._commits.committed.get(key, start) for key, start in starts.items()}
+                if self._settings.commit == "after":
+                    await self._commit_regained(new)
             if not new.items() <= self._wanted.items() or self._membership.member_id != member_id:
                 self._due.set()
                 return  # some partitions were revoked in the meantime, so check again
@@ -542,10 +548,6 @@ class GroupConsumer:
             taking, self._taking = self._taking, {}
             if not taking.items() <= self._wanted.items():
                 self._membership.confirm()  # heartbeats since then have reported all of `taking` as read
-        if self._settings.commit == "after":
-            regained = {key: self._owned[key].done for key in new if self._owned[key].former is not None}
-            with contextlib.suppress(RaftmqError):  # the commit is tried again in the background
-                await self._commits.commit(regained)
         try:
             await run_callback(self._settings.on_assigned, list(new))
         except RaftmqError:
@@ -555,6 +557,22 @@ class GroupConsumer:
         self._changed.set()
         self._due.set()  # leaderless partitions may still have to be started
 
+    def _former(self, key: Partition, topic_id: int) -> Owned | None:
+        """Return the state in which this consumer lost a partition, unless an offset was committed or reset since."""
+        former = self._left.get(key)
+        if former is None or self._settings.commit not in ("after", "none") or former.topic_id != topic_id:
+            return None
+        return former if former.committed == self._commits.committed.get(key, -1) else None
+
+    async def _commit_regained(self, new: Assignment) -> None:
+        """Commit the records that this consumer processed, but could not commit, before it lost partitions of `new`."""
+        regained = [(former, former.settled) for key in new if (former := self._former(key, new[key])) is not None]
+        with contextlib.suppress(RaftmqError):  # the commit is tried again in the background
+            await self._commits.commit({former.key: offset for former, offset in regained})
+        for former, offset in regained:
+            if self._commits.committed.get(former.key) == offset:
+                former.committed = offset
+
     def _begin(self, key: Partition, topic_id: int, start: int) -> None:
         """Start reading a partition at `start`. If this consumer had the partition earlier, skip the records that it
         processed then.
@@ -562,13 +580,8 @@ class GroupConsumer:
         This skips nothing: all records before `start` had been processed by then, and this member processed the rest.
         If another offset was committed or reset in the meantime, only that offset is used.
         """
-        former = self._left.pop(key, None)
-        if former is not None and (
-            self._settings.commit not in ("after", "none")
-            or former.topic_id != topic_id
-            or former.committed != self._commits.committed.get(key, -1)
-        ):
-            former = None
+        former = self._former(key, topic_id)
+        self._left.pop(key, None)
         if former is not None:
             start = max(start, former.settled)
         fetcher = PartitionFetcher(

@@ -75,6 +75,26 @@ async def test_a_record_that_is_finished_after_the_partition_has_come_back_does_
         assert (await anext(member)).offset == 1
 
 
+async def test_on_assigned_is_not_called_for_a_partition_that_is_lost_again_while_it_is_resumed(
+    clock: LoopClock,
+) -> None:
+    class ExpelsTwice(Patient):
+        async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+            if isinstance(request, groups_pb2.CommitOffsetsRequest) and len(self.joined) == 2:
+                self.expel_all()
+            return await super().once(select, request, timeout_ms=timeout_ms)
+
+    coordinator, assignments = ExpelsTwice(), []
+    member = member_of(coordinator)
+    member._settings = replace(member._settings, on_assigned=lambda _: assignments.append(member.assignment))
+    async with member:
+        assert (await anext(member)).offset == 0
+        block(clock, coordinator)
+        assert (await anext(member)).offset == 1
+        assert (coordinator.committed, len(coordinator.joined)) == (1, 3)
+    assert assignments == [(KEY,), (KEY,)]
+
+
 @pytest.mark.parametrize(("offset", "why"), [(0, "it was set back"), (5, "another member went on from there")])
 async def test_what_others_have_committed_since_counts_alone(clock: LoopClock, offset: int, why: str) -> None:
     coordinator = Patient()

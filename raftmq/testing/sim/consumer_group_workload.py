@@ -152,7 +152,7 @@ class _Calls(CoordinatorCalls):
     async def _commit(self, select: Any, request: groups_pb2.CommitOffsetsRequest, **options: Any) -> Any:
         history = self._history
         offsets = {Partition(committed.topic, committed.partition): committed.offset for committed in request.offsets}
-        starts = {Partition(topic, number) for topic, number in self._consumer._taking}
+        starts = {Partition(*key) for key in self._consumer._taking if key not in self._consumer._commits.committed}
         commits = history.committing(request.member_id, request.member_epoch, offsets, starts)
         try:
             answer = await super().call(select, request, **options)

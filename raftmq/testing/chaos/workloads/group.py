@@ -104,7 +104,8 @@ class _Calls(CoordinatorCalls):
             return await super().call(select, request, **options)
         load = self._load
         offsets = {load.partition_name(committed.partition): committed.offset for committed in request.offsets}
-        begins = {load.partition_name(number) for _, number in self._consumer._taking} & offsets.keys()
+        uncommitted = self._consumer._taking.keys() - self._consumer._commits.committed.keys()
+        begins = {load.partition_name(number) for _, number in uncommitted} & offsets.keys()
         with load.operation(
             "commit",
             group=self.group,
