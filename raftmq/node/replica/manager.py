@@ -40,7 +40,7 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers, SenderStatus
 from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.log_maintenance import LogMaintenance
@@ -340,12 +340,12 @@ class ReplicaManager:
         scheduled = filter(None, map(self._hosted.get, self._dirty.take()))
         advanced = [(group, group.advance(now, outbox)) for group in scheduled]
         outbox.send_frames(self._transport)
-        for group, has_only_appended in advanced:
+        for group, may_have_applied in advanced:
             if self._hosted.get(group.id) is not group:
                 continue  # a callback of another replica has removed it
-            if not has_only_appended:
+            if may_have_applied:
                 self.progressed(group)
-            elif group.leadership is not None:
+            elif group.leadership is not None:  # an append alone concerns only producers and read barriers
                 self._leader_progressed(group)
                 self.barriers.progressed(group)
             self._written_to.add(group.id)
@@ -458,12 +458,10 @@ class ReplicaManager:
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         now = self._clock.tick()
-        if not self.heartbeats.heard_again(peer, now):
-            restarted = self.heartbeats.heard(peer, now)
-            if self.heartbeats.is_outdated(peer, now):
+        if (status := self.heartbeats.heard(peer, now)) is not SenderStatus.CURRENT:
+            if status is SenderStatus.OUTDATED:
                 return
-            if restarted:
-                self._forget(peer.node, now, is_new_process=True)
+            self._forget(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:
             self._on_heartbeat(peer, frame.heartbeat, now)
         if frame.heartbeat_ack is not None:

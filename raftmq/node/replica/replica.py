@@ -275,12 +275,15 @@ class Replica:
 
     def advance(self, now: Tick, outbox: RoundOutput) -> bool:
         """Process the replica's pending work: apply committed entries, and add its disk writes, Raft messages and disk
-        reads to `outbox`. Return True if it has only extended its log, so that its state machine is unchanged.
+        reads to `outbox`.
+
+        Return whether those who wait for the state machine must be notified. They need not be if the replica has only
+        extended its log, or if it does nothing because it is switching to a snapshot.
         """
         if self.leadership is not None and self.leadership.accumulator.deadline is not None:
             self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
-            return True
+            return False
         self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
@@ -290,7 +293,7 @@ class Replica:
             if self._snapshot is not None:
                 self._switch(outbox)
             if self.is_out_of_service:
-                return False
+                return True
             has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
             if has_only_appended and self.leadership is None and self._may_defer_apply():
                 self._is_apply_deferred = True
@@ -308,8 +311,8 @@ class Replica:
                 self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
-            return False
-        return has_only_appended
+            return True
+        return not has_only_appended
 
     def _may_defer_apply(self) -> bool:
         """Return whether a follower may apply its new commits after its write instead of before. The leader is waiting

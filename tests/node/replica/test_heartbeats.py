@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.node.io_interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
-from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats
+from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats, SenderStatus
 
 G, H = GroupId(7), GroupId(8)
 
@@ -161,10 +161,10 @@ def test_a_restarted_node_starts_from_nothing_and_a_late_frame_of_the_old_one_is
     leader, follower = pair()
     exchange(leader, follower, 10)
     reborn = Node(1, boot=2)
-    assert follower.beats.heard(reborn.info, Tick(20))
+    assert follower.beats.heard(reborn.info, Tick(20)) is SenderStatus.RESTARTED
     assert follower.beats.peer(NodeId(1)).boot == 2
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
-    assert not follower.beats.heard(leader.info, Tick(30))
+    assert follower.beats.heard(leader.info, Tick(30)) is SenderStatus.OUTDATED
     assert follower.beats.peer(NodeId(1)).boot == 2
     assert follower.beats.peer(NodeId(1)).heard == 20
 

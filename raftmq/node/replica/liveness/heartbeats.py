@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING
 
@@ -75,6 +76,17 @@ class PeerState:
 
 
 _UNKNOWN_PEER = PeerState()
+
+
+class SenderStatus(Enum):
+    """Says which process of a node has sent a frame."""
+
+    CURRENT = auto()
+    RESTARTED = auto()
+    """The frame is the first one from a new process."""
+    OUTDATED = auto()
+    """The frame must be ignored: its sender is not a member, is an earlier process of its node, or has just died. The
+    last case expires, because a process that keeps sending is alive even if it was reported dead."""
 
 
 class NodeHeartbeats:
@@ -233,34 +245,29 @@ class NodeHeartbeats:
 
     # -- what other nodes lead -------------------------------------------------------------------------------------
 
-    def heard_again(self, sender: PeerInfo, now: Tick) -> bool:
-        """Record that another frame arrived from a known, live process, which is the usual case. Return False, without
-        recording anything, for any other sender. The caller must then use ``heard`` and ``is_outdated``.
-        """
-        peer = self._peers.get(sender.node)
-        if peer is None or peer.boot != sender.boot or peer.store != sender.store or sender.node in self._dead:
-            return False
-        peer.heard = now
-        return True
-
-    def heard(self, sender: PeerInfo, now: Tick) -> bool:
-        """Record that a frame from `sender` arrived. Return True if it is from a new process (a restart)."""
+    def heard(self, sender: PeerInfo, now: Tick) -> SenderStatus:
+        """Record that a frame from `sender` arrived, and return how to treat the frame."""
         peer = self._peers.get(sender.node)
         if peer is None:
-            return False
-        restarted = peer.boot != sender.boot or peer.store != sender.store
-        if restarted:
+            return SenderStatus.OUTDATED
+        status = SenderStatus.CURRENT
+        if peer.boot != sender.boot or peer.store != sender.store:
             if sender.boot < peer.boot and sender.store == peer.store:
-                return False  # a late frame of an earlier process
+                return SenderStatus.OUTDATED
+            status = SenderStatus.RESTARTED
             self._shaken(sender.node, None)
             peer.boot, peer.store = sender.boot, sender.store
             peer.held, peer.held_version, peer.disputed = {}, 0, {}
             peer.acked_last, peer.unacked = None, 0
             peer.acked_version = 0
         peer.heard = now
-        if sender.node in self._dead and self._dead[sender.node][0] != sender.boot:
-            del self._dead[sender.node]  # another process; a late frame of the dead one proves nothing
-        return restarted
+        if sender.node in self._dead:
+            boot, died = self._dead[sender.node]
+            if boot != sender.boot:
+                del self._dead[sender.node]
+            elif now - died < LAST_WORDS:
+                return SenderStatus.OUTDATED
+        return status
 
     def lost(self, node: NodeId, boot: BootCount, now: Tick) -> bool:
         """Record proof that this process of `node` is dead. Return False if another process has been heard since."""
@@ -268,15 +275,6 @@ class NodeHeartbeats:
             return False
         self._dead[node] = boot, now
         return True
-
-    def is_outdated(self, sender: PeerInfo, now: Tick) -> bool:
-        """Return whether frames from `sender` must be ignored: it is an earlier process of its node, is not a member,
-        or has just died and its last frames are still being read. The last case expires, because a process that keeps
-        sending is alive even if it was reported dead."""
-        if self.peer(sender.node).boot != sender.boot:
-            return True
-        dead = self._dead.get(sender.node)
-        return dead is not None and dead[0] == sender.boot and now - dead[1] < LAST_WORDS
 
     def reached(self, node: NodeId) -> None:
         """Record that a stream to `node` was established, so its process is alive."""
