@@ -25,6 +25,10 @@ from raftmq.core.records.protobuf_wire import encode_headers, encode_with_header
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
 from raftmq.v1 import broker_pb2
 
+YIELD_PASSES = 4
+"""The number of event loop iterations that a busy `enqueue` loop gives up per batch. Sending a batch, and reading an
+acknowledgement, each take several. With fewer, batches pile up in the buffer while the nodes are idle."""
+
 
 class Producer:
     """Appends records to a topic. Create it with `Client.producer`; leaving its ``async with`` block flushes it.
@@ -140,11 +144,12 @@ class Producer:
             await self._budget.take(size)
         receipt = self._append(data, size, timestamp, priority, key, partition)
         self._bytes_since_yield += size
-        if self._bytes_since_yield >= self._max_batch_bytes:
+        if self._bytes_since_yield + size > self._max_batch_bytes:
             # While the buffer has space, nothing here suspends. A loop that only calls `enqueue` would starve all other
-            # tasks, including those that send its records.
+            # tasks, including those that send its records. Yielding between two batches keeps them full.
             self._bytes_since_yield = 0
-            await asyncio.sleep(0)
+            for _ in range(YIELD_PASSES):
+                await asyncio.sleep(0)
         return receipt
 
     def send_nowait(
@@ -308,7 +313,6 @@ class Producer:
         if (
             not self._open
             or (key is not None and type(key) is not bytes)
-            or self._bytes_since_yield >= self._max_batch_bytes
             or self._image.topics is not self._topics
             or self._affinity.is_elsewhere()
         ):
@@ -321,6 +325,8 @@ class Producer:
         if sender is None or partition >= self._partitions:
             return None
         size = encoded_size(None if key is None else len(key), len(value)) + RECORD_BYTES
+        if self._bytes_since_yield + 2 * size > self._max_batch_bytes:
+            return None  # the slow path yields after this record
         receipt = sender.append_plain(value, key, size, self._budget)
         if receipt is not None:
             self._bytes_since_yield += size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
@@ -79,6 +80,15 @@ async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: FakeCluste
             handed_in += 1
         assert first.done()
         assert producer.buffered_bytes < 32 << 20, "there was room all the time"
+
+
+async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluster: FakeCluster, client: Client) -> None:
+    cluster.create("t")
+    async with client.producer("t", max_batch_bytes=1_000, linger_ms=0, max_in_flight=64) as producer:
+        await producer.send(b"opens the pipeline")
+        receipts = [await producer.enqueue(bytes(100)) for _ in range(200)]
+    batches = Counter(receipt.result().batch.base_offset for receipt in receipts)
+    assert len(set(list(batches.values())[1:-1])) == 1, batches
 
 
 async def test_who_stops_waiting_for_room_leaves_the_line(cluster: FakeCluster, client: Client) -> None:
