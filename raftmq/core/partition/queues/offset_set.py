@@ -87,7 +87,7 @@ class OffsetSet:
         range.
         """
         if first < after and first >> SHIFT == (after - 1) >> SHIFT:
-            return self._take(first >> SHIFT, ((1 << (after - first)) - 1) << (first & _LAST))
+            return self._take(first >> SHIFT, _mask(first, after))
         low = bisect_left(self._order, first >> SHIFT)
         numbers = self._order[low : bisect_left(self._order, ((after - 1) >> SHIFT) + 1)]
         taken = 0
@@ -109,14 +109,12 @@ class OffsetSet:
         taken = array("Q")
         while self._order and len(taken) < most:
             number = self._order[0]
-            page, mask = self._pages[number], 0
-            for first, after in _runs(number, page):
+            for first, after in _runs(number, self._pages[number]):
                 count = min(after - first, most - len(taken))
                 taken.fromlist(list(range(first, first + count)))
-                mask |= ((1 << count) - 1) << (first & _LAST)
                 if len(taken) == most:
                     break
-            self._take(number, mask)
+            self._take(number, _mask(number << SHIFT, taken[-1] + 1))
         return taken
 
     def part(self, first: int, width: int) -> int:
@@ -202,6 +200,11 @@ def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
         at += skip + length
 
 
+def _mask(first: int, after: int) -> int:
+    """Return the bitmask of the offsets in [first, after), which must all be in one page."""
+    return ((1 << (after - first)) - 1) << (first & _LAST)
+
+
 def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
     """Split the offset range [first, after) into one (chunk number, bitmask) pair for each bitmap chunk that
     it covers.
@@ -209,7 +212,7 @@ def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
     while first < after:
         number = first >> SHIFT
         end = min(after, (number + 1) << SHIFT)
-        yield number, ((1 << (end - first)) - 1) << (first & _LAST)
+        yield number, _mask(first, end)
         first = end
 
 
