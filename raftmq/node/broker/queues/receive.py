@@ -38,7 +38,6 @@ from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_a
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues.group_leader import GRANT_TIMEOUT_MS
 from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
@@ -183,8 +182,7 @@ class ReceiveMethod:
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
         if request.acks:
-            commit_ms = min(limit_ms, asked.wait_ms + GRANT_TIMEOUT_MS)
-            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, commit_ms)
+            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, min(limit_ms, asked.timeout_ms))
             statuses, received = await leader.ack_and_receive(acks, asked)
         else:
             received = await leader.receive(asked)
@@ -214,10 +212,11 @@ class ReceiveMethod:
 
     @staticmethod
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
+        # Setting fields in place is faster than passing them as arguments. An argument that is a message, such as a
+        # record or a duration from `milliseconds`, would be copied once more.
         response = queue_pb2.ReceiveResponse(header=header, ready=received.ready)
         response.lease.FromMilliseconds(received.lease_ms)
         response.waited.FromMilliseconds(received.waited_ms)
-        # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
         add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
             message = add()

@@ -81,8 +81,6 @@ _log = structlog.get_logger(__name__)
 TIMEOUT_S = 3.0
 HELD_MS = 250
 """A call that waits for an enqueue or a sweep is rechecked after this time at the latest, in case that failed."""
-GRANT_TIMEOUT_MS = 5_000
-"""How long a call waits for its grant to be committed, besides its wait for messages."""
 PAUSED_RETRY_MS = 1_000
 UNREADABLE = "UNREADABLE"
 """The reason given for parking a record whose batch does not match its header."""
@@ -209,7 +207,7 @@ class QueueGroupLeader:
         if timer is None:
             self.end_wait(pending)
         try:
-            yield _Call(pending, answer, arrived, arrived + (request.wait_ms + GRANT_TIMEOUT_MS) / 1000, is_repeated)
+            yield _Call(pending, answer, arrived, arrived + request.timeout_ms / 1000, is_repeated)
         except BaseException as error:
             if pending.answer is answer:  # otherwise a retry has taken over the call
                 self._abandon(pending)

@@ -17,6 +17,9 @@ from raftmq.node.replica.leader.append import AppendRequest
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.v1 import types_pb2
 
+GRANT_TIMEOUT_MS = 5_000
+"""How long a call waits for its grant to be committed, besides its wait for messages."""
+
 # -- receive -----------------------------------------------------------------------------------------------------------
 
 
@@ -44,6 +47,11 @@ class ReceiveRequest:
     """The number of consumers that the worker stands for."""
     priority: int = 0
     """Waiting calls with a higher priority are served first."""
+
+    @property
+    def timeout_ms(self) -> int:
+        """The time limit for the wait for messages and the commit of their lease together."""
+        return self.wait_ms + GRANT_TIMEOUT_MS
 
 
 class Delivery(NamedTuple):
