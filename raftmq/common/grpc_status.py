@@ -200,6 +200,16 @@ def is_bare(error: RaftmqError) -> bool:
     return "grpc_code" in error.metadata
 
 
+def timed_out(message: str) -> RaftmqError:
+    """Return the transport error for a request that was sent on a stream and got no response in time."""
+    return _bare("DEADLINE_EXCEEDED", message)
+
+
+def stream_closed() -> RaftmqError:
+    """Return the transport error for a request whose stream the node closed without an error status."""
+    return Unavailable("the node closed the stream", outcome=Outcome.UNKNOWN, metadata={"grpc_code": "OK"})
+
+
 def _bare(code: str, message: str) -> RaftmqError:
     cls = _BY_CODE.get(code, RaftmqError)
     # gRPC has one code for "too many calls" and "message too large". Only the text shows which may succeed later.

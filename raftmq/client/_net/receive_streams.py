@@ -19,7 +19,6 @@ import grpc.aio
 
 from raftmq.client._net.login import Metadata
 from raftmq.common import grpc_status
-from raftmq.errors import DeadlineExceeded, Outcome, Unavailable
 from raftmq.v1 import queue_pb2
 
 STREAMS_MAX = 64
@@ -103,15 +102,14 @@ class ReceiveStreams:
         except TimeoutError:
             stream.close()
             self._avoid_until = asyncio.get_running_loop().time() + AVOID_S
-            bare = {"grpc_code": "DEADLINE_EXCEEDED"}
-            raise DeadlineExceeded("timed out waiting for a response", metadata=bare) from None
+            raise grpc_status.timed_out("timed out waiting for a response") from None
         except BaseException as error:
             stream.close()
             if _is_from_older_release(error):
                 return None
             raise
         if not isinstance(response, queue_pb2.WorkResponse):
-            raise Unavailable("the node closed the stream", outcome=Outcome.UNKNOWN, metadata={"grpc_code": "OK"})
+            raise grpc_status.stream_closed()
         return response.messages
 
     def _keep(self, key: Key, stream: _Stream, *, is_offered: bool) -> None:

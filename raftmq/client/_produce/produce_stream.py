@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LATE = "DEADLINE_EXCEEDED"
 WINDOW = 128
 WINDOW_BYTES = 16 * 1024 * 1024
 """How much a node accepts on a stream before it stops reading: 128 requests, or 16 MiB."""
@@ -228,8 +227,8 @@ class _Session:
         for number, waiting in list(self.waiting.items()):
             if waiting.deadline <= now:
                 # A request that was never sent does not show that the node is slow, so the node need not be avoided.
-                metadata = {"grpc_code": LATE} if waiting.is_sent else {}
-                self._fail(number, DeadlineExceeded("timed out waiting for a result", metadata=metadata))
+                message = "timed out waiting for a result"
+                self._fail(number, grpc_status.timed_out(message) if waiting.is_sent else DeadlineExceeded(message))
         self._set_timer(min((waiting.deadline for waiting in self.waiting.values()), default=math.inf))
 
     def _forget(self, waiting: _PendingRequest) -> None:
@@ -273,7 +272,7 @@ class _Session:
             if is_cancelled():
                 raise
             return Unavailable("the stream was interrupted", metadata={"grpc_code": "CANCELLED"})
-        return Unavailable("the node closed the stream", metadata={"grpc_code": "OK"})
+        return grpc_status.stream_closed()
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
         is_error = result.HasField("error")
