@@ -50,6 +50,7 @@ def command_to_proto(command: QueueCommand) -> queues_pb2.QueueCommand:
 
 def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
     """Decode a queue command. Raises ValueError for an operation that no correct leader proposes."""
+    # Slicing a protobuf repeated field with `[:]`, here and below, is faster than iterating over it.
     return QueueCommand(tuple(map(_op_from_proto, message.ops[:])))
 
 

@@ -85,6 +85,7 @@ def unpack_token(token: bytes) -> DeliveryToken:
 
 def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
     """Decode many validated delivery tokens at once, without the cost of a Python function call for each."""
+    # Slicing a protobuf repeated field with `[:]`, here and below, is faster than iterating over it.
     return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens[:]))))
 
 
