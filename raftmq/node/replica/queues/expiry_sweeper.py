@@ -213,7 +213,7 @@ class Sweeper:
 
     def _fits_one_sweep(self, state: QueueGroup) -> bool:
         """Return whether a single removal operation is enough to bring the queue group within its limit."""
-        if not self._group.record.settings.drops_exactly:
+        if not self._group.record.settings.drops_exactly:  # a fast path for most groups
             return True
         most = swept_max(state, Cause.OVERFLOWED) - self._group.lookahead.arriving
         known = state.ready + len(state.waiting)
@@ -253,7 +253,7 @@ class Sweeper:
         Records that are not yet in the group's delivery state count only if it has no capacity to add them, because
         some may not be messages.
         """
-        if not self._group.record.settings.drops_exactly:
+        if not self._group.record.settings.drops_exactly:  # a fast path for most groups
             return None
         arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         if self._limits_values:
