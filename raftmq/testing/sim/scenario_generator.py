@@ -52,6 +52,8 @@ group or a queue group.
 
 SHARED = 0.15
 """The share of consumer group seeds in which a queue group uses the same topic."""
+RECEIVE_STREAMS_SHARE = 0.5
+"""The share of queue seeds in which workers may send Receive calls on Work streams."""
 
 MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
 """The kinds of operator actions that run alongside the faults. See ``membership_changes``."""
@@ -98,6 +100,8 @@ class Plan:
     """The queue groups and their workers."""
     worker_faults: list[WorkerFault] = field(default_factory=list)
     """The faults of queue workers."""
+    receive_streams: bool = False
+    """Whether workers with a backlog send Receive calls on Work streams. Otherwise, all Receive calls are unary."""
     consumers: int = 2
     churn: bool = False
     min_in_sync: int = 0
@@ -209,6 +213,7 @@ def draw(seed: int) -> Plan:
     rng = Random(f"together {seed}")  # a separate random stream
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
+    plan.receive_streams = bool(plan.queues) and Random(f"receive streams {seed}").random() < RECEIVE_STREAMS_SHARE
     _truncate_metadata(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
     return plan

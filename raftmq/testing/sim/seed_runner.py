@@ -68,6 +68,7 @@ WORTH_REACHING = (
     "late acknowledgements of what another has", "messages leased behind one of their key",
     "messages left to run to acknowledge", "records left out for their ids",
     "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
+    "stream receives answered on a reused stream", "stream receives failed", "stream receives timed out or cancelled",
 )  # fmt: skip
 """States that a batch should reach. A state that is never reached is a gap in the coverage of the workload."""
 

@@ -117,7 +117,7 @@ def finish(simulation: Simulation) -> Result:
         error, details = _describe(found, simulation)
     cluster = simulation.cluster
     states = cluster.checker.states + cluster.checker.oracle.counts
-    states += cluster.network.transfers
+    states += cluster.network.transfers + cluster.network.stream_receives
     assemblies = [process.node_core for process in cluster.processes if process.node_core is not None]
     states["snapshots resumed"] += sum(node_core.resumed for node_core in assemblies)
     states["damaged replicas started over"] += sum(node_core.started_over for node_core in assemblies)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Any, NamedTuple
 
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._net.receive_streams import ReceiveStreams
 from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
 from raftmq.client.retry import RetryPolicy
@@ -17,6 +19,7 @@ from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
+from raftmq.testing.sim.world.work_stream import SimWorkStream
 from raftmq.v1 import (
     admin_pb2_grpc,
     backup_pb2_grpc,
@@ -64,11 +67,13 @@ class SimChannel(NodeChannel):
     queue: Any = queue_pb2_grpc.QueueStub(_METHODS)
     transactions: Any = transactions_pb2_grpc.TransactionsStub(_METHODS)
 
-    def __init__(self, network: Network, process: Process, node: NodeId) -> None:
+    def __init__(self, network: Network, process: Process, node: NodeId, *, receive_streams: bool = False) -> None:
+        """Create a channel. With `receive_streams`, Receive calls go through ``ReceiveStreams``, as in production."""
         self._avoid_until = 0.0
         self._network = network
         self._process = process
         self._node = node
+        self._receives = ReceiveStreams(self._unary_receive, self._open_work_stream) if receive_streams else None
 
     @property
     def boot(self) -> int:
@@ -77,9 +82,19 @@ class SimChannel(NodeChannel):
         return 0 if process is None else process.info.boot
 
     async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
-        """Send a unary request over the simulated network, and return the response. Latency does not depend on its
-        size.
-        """
+        """Send a request over the simulated network, and return the response. Latency does not depend on its size."""
+        if self._receives is not None and method is self.queue.Receive:
+            with self._avoiding_failed_node():
+                return await self._receives(request, timeout=timeout_ms / 1000, metadata=None)
+        return await self._unary(method, request, timeout_ms)
+
+    async def _unary_receive(self, request: Any, *, timeout: float, metadata: None) -> Any:
+        return await self._unary(self.queue.Receive, request, round(timeout * 1000))
+
+    def _open_work_stream(self, *, metadata: None) -> SimWorkStream:
+        return SimWorkStream(self._network, self._process, self._node)
+
+    async def _unary(self, method: Any, request: Any, timeout_ms: int) -> Any:
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
@@ -135,8 +150,14 @@ class SimChannel(NodeChannel):
             yield method.read(answer)
 
     async def _exchange(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
-        try:
+        with self._avoiding_failed_node():
             return await self._network.call(self._process, self._node, serve, timeout_ms / 1000)
+
+    @contextmanager
+    def _avoiding_failed_node(self) -> Iterator[None]:
+        """Mark the node as failed if the block raises a transport error."""
+        try:
+            yield
         except RaftmqError as error:
             if grpc_status.is_bare(error) or (
                 isinstance(error, Unavailable) and error.message.startswith("no connection")
@@ -145,10 +166,14 @@ class SimChannel(NodeChannel):
             raise
 
     async def close(self) -> None:
-        """Do nothing, because there is no connection to close."""
+        """Close the idle Work streams. There is no connection to close."""
+        if self._receives is not None:
+            self._receives.close()
 
 
-def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Random) -> Client:
+def sim_client(
+    network: Network, process: Process, nodes: Iterable[int], rng: Random, *, receive_streams: bool = False
+) -> Client:
     """Create a ``raftmq.Client`` that runs in `process` and knows all `nodes`."""
 
     def connect(address: Address) -> SimChannel:
@@ -157,7 +182,7 @@ def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Ra
                 "the client of a simulated cluster works only in the cluster's own event loop: make the test a plain "
                 "function, and hand its coroutine to `cluster.run(...)`"
             )
-        return SimChannel(network, process, NodeId(address.port - CLIENT_PORT))
+        return SimChannel(network, process, NodeId(address.port - CLIENT_PORT), receive_streams=receive_streams)
 
     pool = ConnectionPool(None, connect)
     addresses = ",".join(f"n{node}:{CLIENT_PORT + node}" for node in nodes)

@@ -149,7 +149,7 @@ class SimCluster:
     def client_in(self, process: Process, name: str) -> Client:
         """Return a new client in a process that may already have others."""
         rng = Random(f"retry {name} {process.number} {self.plan.seed}")
-        return sim_client(self.network, process, self.nodes, rng)
+        return sim_client(self.network, process, self.nodes, rng, receive_streams=self.plan.receive_streams)
 
     def channels(self) -> list[SimChannel]:
         """Return a channel to each node, for the client process that is running."""

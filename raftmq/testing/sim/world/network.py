@@ -109,6 +109,8 @@ class Network:
         """How calls to nodes failed, by reason."""
         self.transfers: Counter[str] = Counter()
         """The outcomes of snapshot transfers."""
+        self.stream_receives: Counter[str] = Counter()
+        """The outcomes of Receive calls on Work streams."""
         self._cluster = cluster
         self._agenda = cluster.agenda
         self._rng = Random(f"network {cluster.plan.seed}")

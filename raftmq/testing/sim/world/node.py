@@ -20,6 +20,7 @@ from raftmq.core.transactions.transaction import Transaction
 from raftmq.errors import NotReady, Unavailable
 from raftmq.internal.v1 import peer_pb2, transactions_pb2
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.streaming_rpc import Send
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.controller.cluster_bootstrap import empty_answer, join, known_formation
 from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_history, regain
@@ -402,7 +403,7 @@ class NodeProcess(Process):
 
     async def serve_client_stream(self, method: str, request: bytes) -> list[bytes]:
         """Serve a stream that has a single request, and return all its answers. Raises RaftmqError."""
-        calls, answers = self._client_calls(), list[bytes]()
+        answers: list[bytes] = []
 
         async def requests() -> AsyncIterator[bytes]:
             yield request
@@ -410,9 +411,14 @@ class NodeProcess(Process):
         async def send(answer: bytes) -> None:
             answers.append(answer)
 
-        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", method)
-        await calls.serve_stream(method, requests(), send, allowance, ANONYMOUS)
+        await self.serve_bidirectional_stream(method, requests(), send)
         return answers
+
+    async def serve_bidirectional_stream(self, method: str, requests: AsyncIterator[bytes], send: Send) -> None:
+        """Serve a client's stream until it ends, and pass each response to `send`. Raises RaftmqError."""
+        calls = self._client_calls()
+        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", method)
+        await calls.serve_stream(method, requests, send, allowance, ANONYMOUS)
 
     def _client_calls(self) -> CallDispatcher:
         if self.node_core is None:
