@@ -1,0 +1,106 @@
+"""Simulated workers send Receive calls on Work streams, and those streams suffer the faults of the network."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from raftmq.client._net.receive_streams import IDLE_S
+from raftmq.client.types import NewRecord
+from raftmq.common.ids import NodeId
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from raftmq.testing.sim.exhaustive_scenarios import small_plan
+from raftmq.testing.sim.scenario_generator import draw
+from raftmq.testing.sim.simulation import run_plan
+from raftmq.testing.sim.world.client import SimChannel
+from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.v1 import queue_pb2
+from tests.testing.sim import expect_clean
+from tests.testing.sim.test_queue_workload import dense
+
+ANSWERED = "stream receives answered"
+SECOND = 1_000_000
+
+
+def test_workers_receive_on_streams_under_faults_and_the_run_is_deterministic() -> None:
+    plan = replace(dense(1, ordered_by_key=False), receive_streams=True)
+    first, second = run_plan(plan), run_plan(plan)
+    expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
+    assert (first.digest, first.states) == (second.digest, second.states)
+
+
+def test_about_half_of_the_queue_seeds_use_streams() -> None:
+    uses = [plan.receive_streams for seed in range(300) if (plan := draw(seed)).queues]
+    assert 0.3 < sum(uses) / len(uses) < 0.7
+
+
+class Backlog:
+    """A single node with a backlog of messages, and a channel that receives them one at a time."""
+
+    def __init__(self) -> None:
+        self.cluster = SimCluster(replace(small_plan(0), nodes=1, replication_factor=1))
+        self.node = self.cluster.nodes[1]
+        self.process, self._client = self.cluster.client()
+        self._channel = SimChannel(self.cluster.network, self.process, NodeId(1), receive_streams=True)
+
+    async def fill(self) -> None:
+        async with self._client as client:
+            await client.admin.create_topic("t0", partitions=1, replication_factor=1)
+            async with client.producer("t0") as producer:
+                await producer.send_batch([NewRecord(b"message")] * 20, partition=0)
+
+    def receive(self, max_messages: int = 1) -> list[int]:
+        """Send one Receive call, and return the offsets of its messages."""
+        request = queue_pb2.ReceiveRequest(topic="t0", group="g", partition=0, worker="w", max_messages=max_messages)
+        call = self._channel.call(self._channel.queue.Receive, request, timeout_ms=1_000)
+        return [message.offset for message in self.cluster.finish(self.process, call).messages]
+
+    @property
+    def open_streams(self) -> int:
+        return self.node.core.dispatcher.open_streams
+
+
+@pytest.fixture
+def backlog() -> Iterator[Backlog]:
+    """Yield a backlog whose channel has made one unary call, and then two calls on one stream."""
+    made = Backlog()
+    try:
+        made.cluster.start()
+        made.cluster.finish(made.process, made.fill())
+        assert [made.receive() for _ in range(3)] == [[0], [1], [2]]
+        assert (made.cluster.network.stream_receives[ANSWERED], made.open_streams) == (2, 1)
+        yield made
+    finally:
+        made.cluster.close()
+
+
+def test_closing_an_idle_stream_ends_its_handler(backlog: Backlog) -> None:
+    backlog.cluster.run(int(3 * IDLE_S * SECOND))
+    assert backlog.open_streams == 0
+
+
+def test_an_error_of_the_handler_reaches_the_client_and_ends_the_stream(backlog: Backlog) -> None:
+    with pytest.raises(InvalidArgument):
+        backlog.receive(max_messages=1_000_000)
+    assert backlog.open_streams == 0
+    assert backlog.receive() == [3]
+
+
+def test_a_lost_request_times_out_and_the_next_calls_are_unary(backlog: Backlog) -> None:
+    network = backlog.cluster.network
+    network.conditions.call_loss = 1.0
+    with pytest.raises(DeadlineExceeded, match="timed out waiting for a response"):
+        backlog.receive()
+    network.conditions.calm()
+    assert [backlog.receive() for _ in range(2)] == [[3], [4]]
+    assert (network.stream_receives[ANSWERED], backlog.open_streams) == (2, 0)
+
+
+def test_a_stream_does_not_survive_a_restart_of_its_node(backlog: Backlog) -> None:
+    backlog.node.kill()
+    backlog.node.store.kill()
+    backlog.node.boot()
+    with pytest.raises(Unavailable, match="the stream was reset"):
+        backlog.receive()
