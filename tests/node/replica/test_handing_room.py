@@ -105,6 +105,19 @@ def test_nobody_waits_without_need(full: Full, limit: DepthLimit) -> None:
     assert isinstance(error, QueueFull) if limit.overflow is Overflow.REJECT else error is None
 
 
+def test_the_acknowledgements_that_are_stored_with_a_batch_count_toward_the_size_limit(full: Full) -> None:
+    claims = full.fill()
+    rejected = full.hand_over(claims[2], limit=DepthLimit(max_bytes=300, overflow=Overflow.REJECT))
+    full.until(rejected.done)
+    with pytest.raises(QueueFull) as error:
+        rejected.result()
+    needed = int(error.value.metadata["depth"])
+    accepted = full.hand_over(claims[2], limit=DepthLimit(max_bytes=needed, overflow=Overflow.REJECT))
+    full.until(accepted.done)
+    assert isinstance(accepted.result(), Ack)
+    assert full.host(full.lead).replicas.groups[GROUP].extents.record_bytes == needed
+
+
 def test_whose_lease_ends_while_it_waits_publishes_nothing(full: Full) -> None:
     claims = full.fill(lease_ms=2_000)
     task = full.hand_over(claims[0])

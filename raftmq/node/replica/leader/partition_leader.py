@@ -319,6 +319,8 @@ class PartitionLeader:
 
     def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
         if room is not None:
+            if room.settled:  # acknowledgements are stored in the batch's header, so they count toward its size
+                batch = replace(batch, header_bytes=draft.inline)
             self._make_room(batch, room, draft)
         index = self._propose(draft)
         if room is not None:
