@@ -26,10 +26,7 @@ WIRE = "tests/node/transport/test_wire.py"
 def no_connection_credit(patch: Patch) -> None:
     """The flow-control window of a connection is never replenished, so each link stalls after 2 GiB."""
 
-    @instead(patch, Connection, "_on_data")
-    def on_data(original: Any, self: Connection, *frame: Any) -> None:
-        self._owed = 0
-        original(self, *frame)
+    patch.setattr(Connection, "_count_received", lambda self, _size: None)
 
 
 @mutant(AREA, WIRE, "test_a_large_frame_earns_credit_before_it_is_complete")
@@ -45,7 +42,7 @@ def credit_for_whole_frames_only(patch: Patch) -> None:
 @mutant(AREA, SLOW_LINKS, "test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_message")
 def no_progress_acks(patch: Patch) -> None:
     """A stream acknowledges only keepalives, which wait behind the data on a slow link."""
-    patch.setattr(server._Stream, "receive", Call.receive)
+    patch.setattr(server._Stream, "count_received", Call.count_received)
 
 
 @mutant(AREA, SLOW_LINKS, "test_a_large_request_may_take_longer_than_the_arrival_timeout")
