@@ -18,7 +18,7 @@ from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import queue_pb2
 from tests.testing.sim import expect_clean
-from tests.testing.sim.test_queue_workload import dense
+from tests.testing.sim.queue_plans import dense
 
 ANSWERED = "stream receives answered"
 SECOND = 1_000_000
