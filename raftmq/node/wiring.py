@@ -247,8 +247,9 @@ class NodeCore(ReplicaEvents):
             identify=links.identify,
             peers=self._peers,
             unreached=self._unreached,
-            has_controller=lambda: controller.controller() is not None,
+            has_controller=lambda: controller.hears_controller(clock.tick()),
             heard=lambda: self._adopt(self._image),
+            report_removed=controller.report_removed,
         )
         group_admin = RaftGroupAdmin(local_partitions, forward, clock)
         load_meter = LoadMeter(
@@ -450,7 +451,7 @@ class NodeCore(ReplicaEvents):
     @property
     def is_removed(self) -> bool:
         """Whether an operator has removed this node from the cluster, as far as this node knows."""
-        return self._control_loop.is_removed
+        return self.controller.is_removed
 
     @property
     def trouble(self) -> str:
@@ -659,22 +660,23 @@ class NodeCore(ReplicaEvents):
 
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
         """Respond to a peer's ``Identify`` handshake. The response names this node's cluster, and says whether the
-        peer's disk is registered in it.
+        peer's disk is registered in it or was removed from it.
         """
         sender = getattr(request, "from")  # a keyword in Python
-        known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))
+        image, disk = self.controller.image, ReplicaId(NodeId(sender.node), StoreId(sender.store))
         if request.HasField("at") and request.seed_digest == self._formation.seed_digest:
             self._peers.report(NodeId(sender.node), request.at.peer_host, request.at.peer_port, self._unreached())
-        nodes = self.controller.image.nodes
         answer = self._formation.answer(
             self.me,
-            admits_you=known and self.controller.is_current(),
+            admits_you=image.admits(disk) and self.controller.is_current(),
+            # A disk that a recovery abandoned is told so by ``Recovery.refuses``, with other advice.
+            removed_you=disk in image.removed and disk.node not in image.nodes,
             nodes=[
                 peer_pb2.NodeAddress(node=node, peer_host=host, peer_port=port)
                 for node, (host, port) in sorted(self._peers.known().items())
             ],
             has_controller=self.controller.controller() is not None,
-            vacant_nodes=[node for node, record in sorted(nodes.items()) if is_vacant(record.id)],
+            vacant_nodes=[node for node, record in sorted(image.nodes.items()) if is_vacant(record.id)],
         )
         if request.lost_history:
             answer.newest_term = self.replicas.newest_term

@@ -138,7 +138,7 @@ class ControlLoop:
         if known is not None and known.id == self._me.id and image.replay(self._me).nodes == image.nodes:
             self._registered_in, self.rejection = image, ""
             return
-        if self.is_removed:
+        if self._controller.is_removed:
             raise NotReady("this node was removed from the cluster: stop it")
         try:
             await self._controller.register(self._me, CALL_TIMEOUT_MS)
@@ -153,11 +153,6 @@ class ControlLoop:
                 "no controller leader is reachable. If this node is new to the cluster, admit it: raftmq cluster "
                 f"add-node {self._me.id.node} --peer {self._me.peer_host}:{self._me.peer_port}"
             ) from None
-
-    @property
-    def is_removed(self) -> bool:
-        """Whether an operator has removed this node from the cluster, as far as this node knows."""
-        return self._me.id in self._controller.image.removed
 
     def _leave_bad_disks(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""

@@ -18,7 +18,7 @@ from functools import partial, reduce
 
 import structlog
 
-from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import cross_protocol_queues, events, feature_gates, nodes, policy_reconciliation, topics
@@ -94,6 +94,7 @@ class Controller:
             partitions_total_max=config.limits.max_partitions,
         )
         self._replay = ReplayProgress(local_partitions.replicas)
+        self._is_reported_removed = False
         self._capacity = Capacity(
             local_partitions.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms
         )
@@ -130,7 +131,16 @@ class Controller:
         If it is, anything missing from the image does not exist or is brand new. If not, the log is still being
         replayed, or this node was removed and gets no more updates, so missing things may well exist.
         """
-        return self._replay.is_current() and self._local_partitions.replicas.me not in self.image.removed
+        return self._replay.is_current() and not self.is_removed
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether an operator has removed this node from the cluster, according to its metadata or to another node."""
+        return self._is_reported_removed or self._local_partitions.replicas.me in self.image.removed
+
+    def report_removed(self, is_removed: bool) -> None:
+        """Record what the other nodes say. A removed node may never receive the commit of its removal."""
+        self._is_reported_removed = is_removed
 
     def has_read(self) -> bool:
         """Return whether the local metadata has everything that this node knew to be committed when the process
@@ -152,6 +162,18 @@ class Controller:
     def controller(self) -> tuple[NodeId, Term] | None:
         """Return the leader of the metadata Raft group, as far as this node knows."""
         return self._local_partitions.leader_of(CONTROLLER_GROUP)
+
+    def hears_controller(self, now: Tick) -> bool:
+        """Return whether this node leads the metadata Raft group, or the leader's heartbeats list it as a member.
+
+        Knowing the leader is not enough, because a learner remembers its leader after it was dropped from the group.
+        """
+        replicas = self._local_partitions.replicas
+        group = replicas.group(CONTROLLER_GROUP)
+        if group is None or group.halted is not None or group.is_leader or group.node.leader is None:
+            return self.controller() is not None
+        contact = replicas.heartbeats.last_contact(group, group.node.leader)
+        return now - contact < self._config.timeouts.session_timeout_ms
 
     def node_silence_ms(self, node: NodeId) -> int:
         return self._local_partitions.replicas.silence(node)

@@ -13,6 +13,9 @@ either, because its frames are dropped as coming from an unknown peer. So a node
 discovery: it asks the nodes that it knows for their node lists, and sends them its own address. It takes only addresses
 and node ids from the responses. The log alone decides which disk has a vote (see section 6 of the Raft paper: servers
 accept messages from leaders outside their own configuration).
+
+Discovery also tells a node that it was removed. The leader stops replicating to a removed node once that node is silent
+or has stored the log entry that removes it, so the node may never learn that the entry is committed.
 """
 
 from __future__ import annotations
@@ -149,9 +152,10 @@ class PeerDiscovery:
         unreached: Callable[[], Collection[NodeId]],
         has_controller: Callable[[], bool],
         heard: Callable[[], None],
+        report_removed: Callable[[bool], None],
     ) -> None:
         """Set up discovery. `unreached` returns the nodes to which no stream is open, and `heard` is called when an
-        address has changed.
+        address has changed. `report_removed` is called with whether the other nodes say that this node was removed.
         """
         self.addresses: dict[NodeId, tuple[str, int]] = {}
         self.members: frozenset[NodeId] = frozenset()
@@ -167,6 +171,7 @@ class PeerDiscovery:
         self._unreached = unreached
         self._has_controller = has_controller
         self._heard = heard
+        self._report_removed = report_removed
 
     async def run(self) -> None:
         """Check once a second that there is a controller leader and that all nodes are connected, until cancelled."""
@@ -178,6 +183,7 @@ class PeerDiscovery:
                 await self._ask_around()
             else:
                 self.missing, self.members = "", frozenset()
+                self._report_removed(False)
                 lost = [node for node in sorted(self._unreached()) if len(self._peers.places(node)) > 1]
                 if lost:
                     self._find(await self._ask(lost))
@@ -189,6 +195,8 @@ class PeerDiscovery:
         reported: dict[NodeId, tuple[str, int]] = {}
         for (node, _), answer in sorted(answers.items()):
             if self._is(answer, node) and not self._peers.has_removed(node):
+                if answer.removed_you:
+                    self._report_removed(True)
                 for peer in answer.nodes:
                     reported[NodeId(peer.node)] = peer.peer_host, peer.peer_port
                     self._peers.report(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)

@@ -12,12 +12,16 @@ from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 
 
+def operate(cluster: Nodes, method: str, node: int) -> None:
+    leader = next(number for number in cluster.up() if number != node and cluster.group(number).can_serve())
+    operations = cluster.node_core(leader).operations
+    cluster.do(leader, getattr(operations, method)(NodeId(node), TIMEOUT_MS))
+    cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
+
+
 def remove(cluster: Nodes, node: int) -> None:
-    for method in ("drain_node", "remove_node"):
-        leader = next(number for number in cluster.up() if number != node and cluster.group(number).can_serve())
-        operations = cluster.node_core(leader).operations
-        cluster.do(leader, getattr(operations, method)(NodeId(node), TIMEOUT_MS))
-        cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
+    operate(cluster, "drain_node", node)
+    operate(cluster, "remove_node", node)
 
 
 def add_again(cluster: Nodes, node: int, store: int) -> None:
@@ -43,6 +47,26 @@ def test_a_node_that_was_removed_is_told_so_whatever_it_asks() -> None:
         cluster.pass_time(5)
         assert not any(cluster.node_core(gone)._links.is_connected(NodeId(node)) for node in cluster.others(gone))
         cluster.create_topic("orders")
+
+
+@pytest.mark.parametrize("absence", ["cut off", "down"])
+@pytest.mark.parametrize("missed", [("remove_node",), ("drain_node", "remove_node")], ids=["removal", "drain too"])
+def test_a_node_that_missed_its_removal_learns_of_it_from_the_other_nodes(absence, missed) -> None:
+    with running(nodes=4) as cluster:
+        gone = cluster.others(cluster.leader())[0]
+        if "drain_node" not in missed:
+            operate(cluster, "drain_node", gone)
+            cluster.pass_time(1)
+        cluster.cut_off(gone) if absence == "cut off" else cluster.stop(gone)
+        for method in missed:
+            operate(cluster, method, gone)
+        cluster.network.heal_all() if absence == "cut off" else cluster.nodes[gone].boot()
+        cluster.until(lambda: gone in cluster.up() and cluster.node_core(gone).is_removed)
+        cluster.pass_time(5)
+        assert not cluster.image(gone).removed
+        assert cluster.node_core(gone).is_removed
+        assert not cluster.at(gone).is_current(), "it must not claim that newer topics do not exist"
+        assert not any(cluster.node_core(node).is_removed for node in cluster.others(gone))
 
 
 def test_a_node_that_was_added_again_leads_one_that_knows_its_removal_alone() -> None:
