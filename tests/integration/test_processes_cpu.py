@@ -22,15 +22,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 PARTITIONS = 24
 RECORD_BYTES = 100
-BATCH_RECORDS = 100
 COST_MAX = 3
-"""This bound only detects regressions. Four processes take about 2.2 times the CPU time per record; the aim is 1.3."""
-WARM_UP_BATCHES, MEASURED_BATCHES = 3, 60
+"""This bound only detects regressions. The aim is 1.3, and docs/processes.md has the measured figures."""
+WARM_UP_BATCHES, MEASURED_BATCHES = 60, 60
 
 
-async def produce(client: raftmq.Client, batches: int) -> int:
+async def produce(client: raftmq.Client, batches: int, batch_records: int) -> int:
     """Send `batches` to each partition, one at a time, and return the number of acknowledged records."""
-    batch = [NewRecord(os.urandom(RECORD_BYTES)) for _ in range(BATCH_RECORDS)]
+    batch = [NewRecord(os.urandom(RECORD_BYTES)) for _ in range(batch_records)]
     async with client.producer("load") as producer:
 
         async def fill(partition: int) -> None:
@@ -38,14 +37,14 @@ async def produce(client: raftmq.Client, batches: int) -> int:
                 await producer.send_batch(batch, partition=partition)
 
         await asyncio.gather(*map(fill, range(PARTITIONS)))
-    return PARTITIONS * batches * BATCH_RECORDS
+    return PARTITIONS * batches * batch_records
 
 
-async def cpu_us_per_record(directory: Path, processes: int) -> list[float]:
+async def cpu_us_per_record(directory: Path, processes: int, batch_records: int) -> list[float]:
     """Return the CPU time that each broker process spends for one record, and then that of all supervisors."""
     async with started(configuration(directory, processes)) as cluster, raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("load", partitions=PARTITIONS)
-        await produce(client, WARM_UP_BATCHES)
+        await produce(client, WARM_UP_BATCHES, batch_records)
         brokers = [pid for host in cluster.nodes for pid in pids(cluster, host)]
         supervisors = [pid for host in cluster.nodes if (pid := cluster.pid(host)) and pid not in brokers]
 
@@ -54,13 +53,14 @@ async def cpu_us_per_record(directory: Path, processes: int) -> list[float]:
             return [*each, sum(resource_usage.read(pid).cpu_seconds for pid in supervisors)]
 
         before = cpu_seconds()
-        records = await produce(client, MEASURED_BATCHES)
+        records = await produce(client, MEASURED_BATCHES, batch_records)
         return [(after - first) * 1e6 / records for first, after in zip(before, cpu_seconds(), strict=True)]
 
 
-async def test_four_processes_per_host_share_the_cpu_time_evenly(tmp_path: Path) -> None:
-    single = await cpu_us_per_record(tmp_path / "single", 1)
-    several = await cpu_us_per_record(tmp_path / "several", 4)
+@pytest.mark.parametrize("batch_records", [100, 2_000])
+async def test_four_processes_per_host_share_the_cpu_time_evenly(tmp_path: Path, batch_records: int) -> None:
+    single = await cpu_us_per_record(tmp_path / "single", 1, batch_records)
+    several = await cpu_us_per_record(tmp_path / "several", 4, batch_records)
     brokers = several[:-1]
     imbalance, cost = max(brokers) / mean(brokers), sum(several) / sum(single)
     figures = (
