@@ -48,6 +48,7 @@ from raftmq.common.ids import (
 from raftmq.common.protobuf_conversion import to_fields
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.config import Address, NodeConfig
+from raftmq.core.metadata.cluster_operations import is_given_up
 from raftmq.core.metadata.image import MetadataImage, is_vacant
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
@@ -669,8 +670,8 @@ class NodeCore(ReplicaEvents):
         answer = self._formation.answer(
             self.me,
             admits_you=image.admits(disk) and self.controller.is_current(),
-            # A disk that a recovery abandoned is told so by ``Recovery.refuses``, with other advice.
-            removed_you=disk in image.removed and disk.node not in image.nodes,
+            # A node whose disk was declared lost receives a separate notice from ``Recovery.refuses``.
+            removed_you=disk in image.removed and not is_given_up(image, disk),
             nodes=[
                 peer_pb2.NodeAddress(node=node, peer_host=host, peer_port=port)
                 for node, (host, port) in sorted(self._peers.known().items())

@@ -57,10 +57,16 @@ def test_a_node_that_missed_its_removal_learns_of_it_from_the_other_nodes(absenc
         if "drain_node" not in missed:
             operate(cluster, "drain_node", gone)
             cluster.pass_time(1)
-        cluster.cut_off(gone) if absence == "cut off" else cluster.stop(gone)
+        if absence == "cut off":
+            cluster.cut_off(gone)
+        else:
+            cluster.stop(gone)
         for method in missed:
             operate(cluster, method, gone)
-        cluster.network.heal_all() if absence == "cut off" else cluster.nodes[gone].boot()
+        if absence == "cut off":
+            cluster.network.heal_all()
+        else:
+            cluster.nodes[gone].boot()
         cluster.until(lambda: gone in cluster.up() and cluster.node_core(gone).is_removed)
         cluster.pass_time(5)
         assert not cluster.image(gone).removed
