@@ -164,6 +164,19 @@ class PutState:
 
 
 @frozen
+class DropState:
+    """A write operation that removes the keys in [``begin``, ``end``) of one kind of a state machine's persisted state.
+    Its cost does not depend on their number, but each one slows later reads a little, so use it only for large ranges.
+    """
+
+    generation: Generation
+    kind: StateKind
+    begin: bytes
+    end: bytes | None
+    """None means the end of this kind's keys."""
+
+
+@frozen
 class PutHeld:
     """A write operation that stores key-value pairs of a replica's compacted segment, which holds the records that
     survived log compaction. A value of ``None`` deletes the key. ``records.compacted_segment`` defines the keys.
@@ -181,7 +194,7 @@ class PutNode:
     value: bytes
 
 
-WriteOp = PutEntries | TruncateFrom | TrimBefore | PutReplica | DropReplica | PutState | PutHeld | PutNode
+WriteOp = PutEntries | TruncateFrom | TrimBefore | PutReplica | DropReplica | PutState | DropState | PutHeld | PutNode
 
 
 @frozen
@@ -278,8 +291,14 @@ class Store(Protocol):
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none."""
 
-    def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the stored keys and values of one kind of state machine state, sorted by key."""
+    def state(
+        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the stored keys in [`begin`, `end`) and their values for one kind of state machine state, sorted by key
+        and as of this call."""
+
+    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the value of each of these keys of the state machine's state, or None for a missing key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs of a replica's compacted segment (the records that survived log compaction) in the

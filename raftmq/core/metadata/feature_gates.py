@@ -44,7 +44,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
-CLUSTER_VERSION = 13
+CLUSTER_VERSION = 14
 """The newest cluster version that this code understands."""
 VERSION_FEATURES = {
     1: "topics, producers, message ids, sessions, cluster operations",
@@ -60,6 +60,7 @@ VERSION_FEATURES = {
     11: "AMQP queues and exchanges, safe retries of Kafka transaction commits",
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
+    14: "records in segment files",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -104,6 +105,7 @@ COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka
 MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of ``records.batch.MIRRORED_VERSION``
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
+SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 

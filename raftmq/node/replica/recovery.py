@@ -17,14 +17,14 @@ from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.core.records.log_entry import LogEntry, chain_follows
-from raftmq.core.records.state_machine import CorruptState
 from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.io_interfaces import Anchor, PutNode, ReplicaRow, StateKind, StorageError, Store
+from raftmq.node.io_interfaces import Anchor, PutNode, ReplicaRow, StorageError, Store
 from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_metadata import may_rebuild, rebuilt_row
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class ReplicaOpener:
         """Open the replica that the stored metadata `row` describes, as it was when its process ended. Raises
         StorageError if the log is damaged.
         """
-        machine = _machine(row, self.store)
+        machine = load_machine(row, self.store)
         log = _scan(row, self.store, machine.applied_index)
         return self._assemble(row, machine, log)
 
@@ -103,19 +103,6 @@ class ReplicaOpener:
         )  # fmt: skip
         opened.append(Replica(row, node, machine, self.store, end, extents, segment, owner))
         return opened[0]
-
-
-def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
-    machine = machine_of(row.group, row.kind)
-    rows = [(kind, key, value) for kind in StateKind for key, value in store.state(row.generation, kind)]
-    if rows:
-        try:
-            machine.restore(rows)
-        except CorruptState as error:
-            raise StorageError(
-                f"Raft group {row.group}: the state machine's persisted state cannot be read: {error}"
-            ) from error
-    return machine
 
 
 def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:

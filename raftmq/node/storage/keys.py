@@ -103,12 +103,15 @@ def state_key(generation: Generation, kind: StateKind, key: bytes) -> bytes:
     return _STATE.pack(generation, kind) + key
 
 
-def state_range(generation: Generation, kind: StateKind) -> tuple[bytes, bytes]:
-    """Return the RocksDB key range [begin, end) of one kind of a replica's state machine data. `kind` must be between 1
-    and 254.
+def state_range(
+    generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+) -> tuple[bytes, bytes]:
+    """Return the RocksDB key range of the state machine's keys in [`begin`, `end`), by default all keys of that kind.
+    `kind` must be between 1 and 254.
     """
     assert 0 < kind < 255
-    return _STATE.pack(generation, kind), _STATE.pack(generation, kind + 1)
+    limit = _STATE.pack(generation, kind + 1) if end is None else state_key(generation, kind, end)
+    return state_key(generation, kind, begin), limit
 
 
 def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:

@@ -18,6 +18,7 @@ from raftmq.node.storage.keys import (
     held_suffix,
     pair_key,
     pair_number,
+    state_key,
     state_range,
     state_suffix,
     value_number,
@@ -44,9 +45,14 @@ class StoredLogs:
         entries = (_entry(generation, key, row, None) for key, row in rows)
         return self._released(rows, checked(generation, first, entries))
 
-    def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._database.cursor(Family.STATE, *state_range(generation, kind))
+    def state(
+        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._database.cursor(Family.STATE, *state_range(generation, kind, begin, end))
         return self._released(rows, ((state_suffix(key, generation, kind), value) for key, value in rows))
+
+    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._database.get_all(Family.STATE, [state_key(generation, kind, key) for key in keys])
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         rows = bounded_scan(self._database, Family.HELD, held_key(generation, begin), held_key(generation, end))

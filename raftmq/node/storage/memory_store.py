@@ -22,6 +22,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import (
     BatchRow,
     DropReplica,
+    DropState,
     PutEntries,
     PutHeld,
     PutNode,
@@ -152,6 +153,10 @@ class Image:
                     self.states.get(generation, {}).pop((kind, key), None)
                 case PutState(generation, kind, key, bytes() as value):
                     self.states.setdefault(generation, {})[kind, key] = value
+                case DropState(generation, kind, begin, end):
+                    rows = self.states.get(generation, {})
+                    for key in _state_keys(rows, kind, begin, end):
+                        del rows[kind, key]
                 case PutHeld(generation, changes):
                     held = self.held.setdefault(generation, HeldRows())
                     for key, kept in changes:
@@ -167,6 +172,12 @@ class Image:
         self.held.pop(generation, None)
         if group in self.rows and self.rows[group].generation == generation:
             del self.rows[group]
+
+
+def _state_keys(
+    rows: dict[tuple[StateKind, bytes], bytes], kind: StateKind, begin: bytes, end: bytes | None
+) -> list[bytes]:
+    return sorted(key for found, key in rows if found == kind and begin <= key and (end is None or key < end))
 
 
 NO_LOG = MemoryLog()
@@ -423,10 +434,17 @@ class MemoryStore:
         at = bisect_left(batches, wall_ms, key=lambda batch: batch.wall_ms)
         return batches[at].base_offset if at < len(batches) else None
 
-    def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
+    def state(
+        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         self._check()
         rows = self._image.states.get(generation, {})
-        return iter(sorted((key, value) for (found, key), value in rows.items() if found == kind))
+        return iter([(key, rows[kind, key]) for key in _state_keys(rows, kind, begin, end)])
+
+    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
+        self._check()
+        rows = self._image.states.get(generation, {})
+        return [rows.get((kind, key)) for key in keys]
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check()

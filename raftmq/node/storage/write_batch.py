@@ -17,6 +17,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import (
     DropReplica,
+    DropState,
     PutEntries,
     PutHeld,
     PutNode,
@@ -38,6 +39,7 @@ from raftmq.node.storage.keys import (
     pair_key,
     pair_number,
     state_key,
+    state_range,
     value_number,
 )
 from raftmq.node.storage.rocksdb_wrapper import Batch, Database
@@ -170,6 +172,8 @@ class BatchBuilder:
                     self.batch.delete(Family.STATE, state_key(generation, kind, key))
                 else:
                     self.batch.put(Family.STATE, state_key(generation, kind, key), value)
+            case DropState(generation, kind, begin, end):
+                self.batch.delete_range(Family.STATE, *state_range(generation, kind, begin, end))
             case PutHeld(generation, rows):
                 put, delete, prefix = self.batch.put, self.batch.delete, held_key(generation, b"")
                 for key, kept in rows:
