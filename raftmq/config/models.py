@@ -216,6 +216,11 @@ class Limits(Model):
     """The send queue for each peer. Frames beyond it are dropped, and their entries are sent again from the log."""
     snapshot_bytes_per_s: Annotated[int, Field(ge=KIB)] = 64 * MIB
     """The rate at which a node sends snapshots."""
+    checkpoint_bytes: Annotated[int, Field(ge=16 * KIB, le=48 * MIB)] = 48 * MIB
+    """How much a node writes to its write-ahead log before it moves the records to segment files. Less needs less
+    memory, but more syncs."""
+    verify_bytes_per_s: Annotated[int, Field(ge=0)] = 4 * MIB
+    """The rate at which a node verifies its stored records in the background. 0 disables that."""
     tail_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
     """The memory for caching the newest log entries."""
     free_space_percent: Annotated[int, Field(ge=0, le=90)] = 5

@@ -158,6 +158,8 @@ limits:
   # produce_memory_bytes: 268435456 # batches waiting for their acknowledgement, per node
   # peer_queue_bytes: 33554432      # frames waiting to be sent, per peer
   # snapshot_bytes_per_s: 67108864  # snapshot rate to a replica that has fallen behind the log
+  # checkpoint_bytes: 50331648      # written between two moves of records to segment files
+  # verify_bytes_per_s: 4194304     # background verification of stored records; 0 disables it
   # tail_cache_bytes: 67108864      # newest entries kept in memory for followers and consumers
   # free_space_percent: 5           # with less free space than the smaller of these two ...
   # free_space_bytes: 1073741824    # ... a node rejects writes; 0: it never does

@@ -151,6 +151,17 @@ class DropReplica:
     generation: Generation
 
 
+class LogRowKind(IntEnum):
+    """The type tags of rows that describe a replica's stored log. They are stored beside the state machine's rows, but
+    are no part of its state, and never leave this disk. The numbers are on disk: never change or reuse one."""
+
+    SUMMARY = 253
+    SEGMENT = 254
+
+
+RowKind = StateKind | LogRowKind
+
+
 @frozen
 class PutState:
     """A write operation that stores one key-value pair of a state machine's persisted state, or removes it if ``value``
@@ -158,7 +169,7 @@ class PutState:
     """
 
     generation: Generation
-    kind: StateKind
+    kind: RowKind
     key: bytes
     value: bytes | None
 
@@ -256,24 +267,8 @@ class StoreIdentity:
     lost: LostTail | None = None
 
 
-class Store(Protocol):
-    """One node's disk: every replica's log, Raft hard state and persisted state machine state.
-
-    ``write``, ``sync`` and ``close`` are called by one thread at a time; reads may come from other threads at any
-    moment and see what was written, synced or not.
-    """
-
-    @property
-    def identity(self) -> StoreIdentity: ...
-
-    def node_value(self, name: str) -> bytes | None:
-        """Return the value of a key in the ``node`` column family, or None if it does not exist."""
-
-    def replicas(self) -> list[ReplicaRow]:
-        """Return the stored metadata of all replicas on this disk, sorted by Raft group.
-
-        If the disk's identity is suspect, each row is suspect and has a raised term.
-        """
+class StoreReader(Protocol):
+    """Reads the logs and the persisted state machine state on one node's disk, on any thread."""
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         """Yield log entries from index `first` on, without their payloads. Checks that they are contiguous, and
@@ -292,12 +287,12 @@ class Store(Protocol):
         """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none."""
 
     def state(
-        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+        self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the stored keys in [`begin`, `end`) and their values for one kind of state machine state, sorted by key
         and as of this call."""
 
-    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
+    def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys of the state machine's state, or None for a missing key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -308,6 +303,26 @@ class Store(Protocol):
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys in the compacted segment, or None for a missing key."""
+
+
+class Store(StoreReader, Protocol):
+    """One node's disk: every replica's log, Raft hard state and persisted state machine state.
+
+    ``write``, ``sync`` and ``close`` are called by one thread at a time; reads may come from other threads at any
+    moment and see what was written, synced or not.
+    """
+
+    @property
+    def identity(self) -> StoreIdentity: ...
+
+    def node_value(self, name: str) -> bytes | None:
+        """Return the value of a key in the ``node`` column family, or None if it does not exist."""
+
+    def replicas(self) -> list[ReplicaRow]:
+        """Return the stored metadata of all replicas on this disk, sorted by Raft group.
+
+        If the disk's identity is suspect, each row is suspect and has a raised term.
+        """
 
     def write(self, ops: Sequence[WriteOp]) -> None:
         """Apply `ops` in order, all or none. Readers see the changes at once; they are durable after the next ``sync``.

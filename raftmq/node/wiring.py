@@ -94,6 +94,7 @@ from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.maintenance import QueueMaintenance, TopicGroups
 from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.scrubber import Scrubber
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
@@ -214,6 +215,7 @@ class NodeCore(ReplicaEvents):
         )
         self.snapshots = SnapshotSender(replicas, reader, limits.snapshot_bytes_per_s)
         self.cleaner = LogCleaner(replicas, reader)
+        self.scrubber = Scrubber(replicas, store, reader, limits.verify_bytes_per_s)
         self._expiry = Expiry(replicas, reader, clock)
         self.received = SnapshotReceiver(replicas, links.fetch_snapshot)
         local_partitions = self.local_partitions = LocalPartitions(
@@ -392,6 +394,7 @@ class NodeCore(ReplicaEvents):
             quorum_watch,
             self.dead_letters,
             ProcessAdmission(config.additional_processes, controller, self.operations, forward),
+            self.scrubber,
         )
 
     async def _new_producer_id(self) -> ProducerId:

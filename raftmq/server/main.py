@@ -57,8 +57,10 @@ from raftmq.node.replica.idle_cache_release import IdleMemory, trim_allocator, u
 from raftmq.node.replica.io_driver import Driver, SystemClock
 from raftmq.node.replica.resource_limits import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
 from raftmq.node.storage import file_descriptors
-from raftmq.node.storage.resource_exhaustion import is_shortage
-from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.storage.checkpointer import Checkpointer
+from raftmq.node.storage.disk_store import DiskStore
+from raftmq.node.storage.resource_exhaustion import free_bytes, is_shortage
+from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.transport.peer_rpc_client import accepts_connections, identify
 from raftmq.node.transport.peer_stream import join_address
 from raftmq.node.transport.send_queue import OutboxLimits
@@ -139,7 +141,8 @@ class Node:
         for listener in self._client_listeners:
             if isinstance(listener.security, ServerTls):
                 self._run_in_background(listener.security.watch(self._renew_ports), "certificates")
-        store = await asyncio.to_thread(RocksStore, config.data_directory, node=config.node_id)
+        sizes = SegmentSizes.of(config.cluster.limits.checkpoint_bytes)
+        store = await asyncio.to_thread(DiskStore, config.data_directory, node=config.node_id, sizes=sizes)
         closers.push_async_callback(asyncio.to_thread, store.close)
         identity = observed.identity = store.identity
         self._me = ReplicaId(config.node_id, identity.store_id)
@@ -295,7 +298,7 @@ class Node:
         self._closers.push_async_callback(peers.close)
         return peers
 
-    async def _assemble(self, store: RocksStore, info: PeerInfo, formation: Formation) -> NodeCore:
+    async def _assemble(self, store: DiskStore, info: PeerInfo, formation: Formation) -> NodeCore:
         limits = OutboxLimits(max_bytes=self._config.cluster.limits.peer_queue_bytes)
         rng = random.Random()
         transport = self._observed.transport = GrpcTransport(
@@ -329,16 +332,10 @@ class Node:
         sampling = asyncio.create_task(node_core.activity.run(), name="activity")
         self._closers.callback(sampling.cancel)
         self._closers.push_async_callback(driver.stop)
-        space = self._observed.space = self._watch_space(store, node_core, driver)
-        self._closers.push_async_callback(space.stop)
-        await space.start()
         memory = MemoryWatch(node_core.local_partitions.budget, resident_bytes, trim_allocator)
         self._closers.callback(memory.stop)
         memory.start()
-        tails = node_core.replicas.maintenance.tails
-        idle = IdleMemory(lambda: store.memory_bytes, store.give_back, lambda: tails.total, tails.shrink, driver.fail)
-        self._closers.push_async_callback(idle.stop)
-        idle.start()
+        await self._maintain_disk(store, node_core, driver)
         return node_core
 
     def _usage(self) -> Usage:
@@ -350,25 +347,48 @@ class Node:
             0 if space is None else space.free,
         )
 
-    def _open_audit_log(self, store: RocksStore) -> AuditLog:
+    def _open_audit_log(self, store: DiskStore) -> AuditLog:
         def may_write() -> bool:
             return (
                 self._node_core is not None and self._node_core.controller.image.cluster_version >= feature_gates.USERS
             )
 
-        log = AuditLog(store.directory, self._config.node_id, may_write)
+        log = AuditLog(store.database.directory, self._config.node_id, may_write)
         self._closers.push_async_callback(asyncio.to_thread, log.close)
         return log
 
-    def _watch_space(self, store: RocksStore, node_core: NodeCore, driver: Driver) -> SpaceWatch:
-        limits = self._config.cluster.limits
-        return SpaceWatch(
-            lambda: measure(self._config.data_directory, store.unflushed_bytes),
+    async def _maintain_disk(self, store: DiskStore, node_core: NodeCore, driver: Driver) -> None:
+        """Start the checkpoints, the watch on free space, and the release of memory when the node is idle."""
+        limits, database, tails = self._config.cluster.limits, store.database, node_core.replicas.maintenance.tails
+        loop = asyncio.get_running_loop()
+
+        def fail(error: BaseException) -> None:
+            loop.call_soon_threadsafe(driver.fail, error)
+
+        checkpointer = self._observed.checkpointer = Checkpointer(
+            store,
+            limits.checkpoint_bytes,
+            may_use_segments=lambda: node_core.controller.image.cluster_version >= feature_gates.SEGMENT_FILES,
+            spare_bytes=lambda: free_bytes(database.directory) - space.floor,
+            failed=fail,
+        )
+        space: SpaceWatch = SpaceWatch(
+            lambda: measure(self._config.data_directory, database.unflushed_bytes),
             Watermark(limits.free_space_percent, limits.free_space_bytes),
             node_core.replicas.heartbeats.set_disk,
-            store.reclaim,
+            checkpointer.reclaim,
             driver.fail,
         )
+        self._observed.space = space
+        self._closers.push_async_callback(space.stop)
+        await space.start()
+        idle = IdleMemory(
+            lambda: database.memory_bytes, checkpointer.give_back, lambda: tails.total, tails.shrink, driver.fail
+        )
+        self._closers.push_async_callback(idle.stop)
+        idle.start()
+        checkpointer.start()
+        self._closers.push_async_callback(asyncio.to_thread, checkpointer.stop)
 
     async def stop(self) -> None:
         """Transfer leaderships, finish the calls in flight, and close the disk, within ``shutdown_timeout_ms``."""

@@ -54,6 +54,11 @@ class LogTerms:
             return self.start_term if index == self.start - 1 else None
         return self._terms[bisect_right(self._firsts, index) - 1]
 
+    @property
+    def runs(self) -> list[tuple[Term, LogIndex]]:
+        """Each term of the log, with the index of its first entry."""
+        return list(zip(self._terms, self._firsts, strict=True))
+
     def matches(self, index: LogIndex, term: Term) -> bool:
         """Return whether this log has an entry at `index` with `term`, so that both logs agree up to it (Raft, 5.3)."""
         return self.term_at(index) == term

@@ -565,6 +565,11 @@ class RaftNode(ForcedReconfiguration):
         """Return the term of the entry at `index`, or None if it is not in the log."""
         return self._core.log.term_at(index)
 
+    @property
+    def term_runs(self) -> list[tuple[Term, LogIndex]]:
+        """Each term of the log, with the index of its first entry."""
+        return self._core.log.runs
+
     def membership_at(self, index: LogIndex) -> Membership | None:
         """Return the configuration in force at `index` (the applied index or later), or None if it was dropped."""
         return self._core.memberships.at(index)

@@ -49,6 +49,8 @@ _KINDS = {kind.value: kind for kind in EntryKind}
 assert _FIXED.size == 60
 ROW_BYTES = _INLINE_AT + _CRC.size
 """The size of a row without its inline part."""
+ROW_POSITION = struct.Struct(">4xQ8xQI16xII")
+"""Extracts a row's index, base offset, count, inline length and payload length, for passing over it cheaply."""
 
 
 class CorruptEntry(ValueError):

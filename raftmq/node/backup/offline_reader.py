@@ -25,6 +25,7 @@ from raftmq.node.io_interfaces import (
     SnapshotSegment,
     StateKind,
     StorageRefused,
+    StoreReader,
 )
 from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
@@ -34,6 +35,8 @@ from raftmq.node.storage.keys import Family, node_key
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_wrapper import Database
+from raftmq.node.storage.segments.files import DirectoryFiles
+from raftmq.node.storage.segments.logs import SegmentedLogs
 from raftmq.node.storage.startup_verification import read_replicas
 from raftmq.node.transport.snapshot_codec import encode_part
 
@@ -43,9 +46,9 @@ PART_BYTES = 1024 * 1024
 class DiskSource:
     """Reads a stopped node's data directory as the source of a backup (``job.Source``), without modifying it."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, logs: StoreReader) -> None:
         self._database = database
-        self._logs = StoredLogs(database)
+        self._logs = logs
         self._rows = {row.group: row for row in read_replicas(database)}
 
     @property
@@ -123,7 +126,7 @@ def opened(path: Path) -> Iterator[DiskSource]:
             raise StorageRefused(f"{path} is not a node's data directory: it contains no database")
         database = Database(directory.database, Tuning(), create=False, read_only=True)
         try:
-            yield DiskSource(database)
+            yield DiskSource(database, SegmentedLogs(StoredLogs(database), DirectoryFiles(directory.segments)))
         finally:
             database.close(flush=False)
     finally:

@@ -5,7 +5,7 @@ cache, and size summaries of ranges of entries.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -407,15 +407,15 @@ class Extents:
 
     __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
 
-    def __init__(self) -> None:
+    def __init__(self, extents: Iterable[Extent] = (), hidden: HiddenOffsets | None = None) -> None:
         self.restored_ms = 0
         """When the cluster was restored from a backup, or 0 if it never was."""
-        self._extents: list[Extent] = []
-        self.size = 0
+        self._extents = list(extents)
+        self.size: int = sum(map(_size_of, self._extents))
         """Total size of all extents in bytes."""
-        self.record_bytes = 0
+        self.record_bytes: int = sum(map(_record_bytes_of, self._extents))
         """The part of `size` that belongs to entries with records."""
-        self.hidden = HiddenOffsets()
+        self.hidden = HiddenOffsets() if hidden is None else hidden
 
     def __len__(self) -> int:
         return len(self._extents)

@@ -44,6 +44,7 @@ from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimer
 from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.log_maintenance import LogMaintenance
+from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import accepts_message
@@ -149,6 +150,8 @@ class ReplicaManager:
             listener_addresses=settings.listener_addresses,
         )
         self.restored_ms = settings.restored_ms
+        self.summary_every = SUMMARY_EVERY_ENTRIES
+        """The least number of entries between two stored summaries of a log. Simulations lower it."""
         self._settings, self._store, self._transport = settings, store, transport
         self._links = LinkFlowControl(transport.has_room)
         self._clock, self._rng = clock, rng

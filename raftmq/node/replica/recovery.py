@@ -16,21 +16,19 @@ from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
 from raftmq.core.records.compacted_segment import SegmentRow
-from raftmq.core.records.log_entry import LogEntry, chain_follows
 from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.io_interfaces import Anchor, PutNode, ReplicaRow, StorageError, Store
 from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.log import Extents
+from raftmq.node.replica.log_summary import LogSummary, read_log
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_metadata import may_rebuild, rebuilt_row
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
-
-_Log = tuple[tuple[tuple[Term, LogIndex], ...], LogEntry | None, Extents, "SegmentRow | None"]
 
 
 @frozen
@@ -48,8 +46,8 @@ class ReplicaOpener:
         StorageError if the log is damaged.
         """
         machine = load_machine(row, self.store)
-        log = _scan(row, self.store, machine.applied_index)
-        return self._assemble(row, machine, log)
+        log = read_log(self.store, row, machine.applied_index)
+        return self._assemble(row, machine, log, _compacted_segment(row, self.store))
 
     def open_or_replace(self, row: ReplicaRow) -> Replica:
         """Open a replica from disk. If it is damaged, return an empty replacement that will catch up from the leader,
@@ -68,11 +66,10 @@ class ReplicaOpener:
 
     def create(self, row: ReplicaRow) -> Replica:
         """Create a new, empty replica from its metadata `row`, without reading from disk."""
-        return self._assemble(row, machine_of(row.group, row.kind), ((), None, Extents(), None))
+        return self._assemble(row, machine_of(row.group, row.kind), LogSummary([], Extents()), None)
 
-    def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: _Log) -> Replica:
-        runs, end, extents, segment = log
-        last = LogIndex(row.raft_start - 1) if end is None else end.index
+    def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: LogSummary, segment: SegmentRow | None) -> Replica:
+        last = LogIndex(row.raft_start - 1) if log.last is None else log.last.index
         if machine.applied_index > last:
             raise StorageError(
                 f"Raft group {row.group}: the state machine is at log index {machine.applied_index}, but the log "
@@ -89,7 +86,7 @@ class ReplicaOpener:
             start_index=row.raft_start,
             start_term=row.anchor.term,
             last_index=last,
-            runs=runs,
+            runs=tuple(log.terms),
             commit_index=max(machine.applied_index, min(row.commit_index, last)),
             applied_index=machine.applied_index,
             suspect=row.suspect,
@@ -101,37 +98,18 @@ class ReplicaOpener:
             campaign_allowed=lambda: owner.campaign_allowed(opened[0]),
             adaptive_timeout=owner.adaptive_timeout.with_leader,
         )  # fmt: skip
-        opened.append(Replica(row, node, machine, self.store, end, extents, segment, owner))
+        opened.append(Replica(row, node, machine, self.store, log, segment, owner))
         return opened[0]
 
 
-def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
-    """Scan all entry headers of a stored log once, and verify its running checksum. Return the first index of each
-    term, the last header, the size summaries of its ranges up to index `applied`, and the summary of the compacted
-    segment.
-    """
-    extents = Extents()
-    runs: list[tuple[Term, LogIndex]] = []
-    last: LogEntry | None = None
-    chain = row.anchor.chain
-    for entry in store.scan_headers(row.generation, row.raft_start):
-        if not chain_follows(chain, entry):
-            raise StorageError(
-                f"Raft group {row.group}: the log's running checksum does not match at log index {entry.index}"
-            )
-        if not runs or runs[-1][0] != entry.term:
-            runs.append((entry.term, entry.index))
-        if entry.index <= applied:
-            extents.add(entry)
-        chain = entry.chain
-        last = entry
+def _compacted_segment(row: ReplicaRow, store: Store) -> SegmentRow | None:
     segment = read_segment(store, row.generation)
     if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
             f"Raft group {row.group}: the compacted segment ends at offset {segment.before}, but the log begins at "
             f"{row.anchor.offset}"
         )
-    return tuple(runs), last, extents, segment
+    return segment
 
 
 KEY = "departed"

@@ -47,7 +47,8 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.replica.compaction.cleaner import CompactionState
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
-from raftmq.node.replica.log import EntryCache, Extents, LogEnd, Proposal
+from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
+from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
 from raftmq.node.replica.stored_metadata import (
     drop_damaged,
@@ -79,8 +80,7 @@ class Replica:
         node: RaftNode,
         machine: AnyMachine,
         store: Store,
-        end: LogEntry | None,
-        extents: Extents,
+        log: LogSummary,
         segment: SegmentRow | None,
         owner: ReplicaManager,
     ) -> None:
@@ -92,19 +92,22 @@ class Replica:
         self.row = row
         self.leadership: PartitionLeader | None = None
         """The leader state while this replica leads its group, and otherwise None."""
-        self.flushed = machine.applied_index
-        """The applied index at the last periodic flush of derived state."""
+        is_summarized = machine.applied_index - max(log.stored_index, row.raft_start) < owner.summary_every
+        self.flushed = machine.applied_index if is_summarized else log.stored_index
+        """The applied index at the last periodic flush. If it is behind, the replica gets another one."""
         self.halted: str | None = None
         self.is_out_of_service = False
         """Whether the replica is halted or is switching to a received snapshot. It then ignores messages."""
         self.is_damaged = False
         self._failed_read = LogIndex(0)
-        self.extents = extents
-        extents.restored_ms = owner.restored_ms
+        self.extents = log.extents
+        self.extents.restored_ms = owner.restored_ms
+        self._summarized = log.stored_index
+        """The last entry that the log's stored summary covers."""
         self.tail = EntryCache(LogIndex(node.last_index + 1))
         self._store = store
         self._owner = owner
-        self._end = LogEnd(row.anchor, end)
+        self._end = LogEnd(row.anchor, log.last)
         self._read_back = ReadBack(row.group, row.generation)
         self._replication = Replication(node, self.tail, self._read_back, owner.takes_records)
         self._seen = (node.role, node.term, node.leader)
@@ -456,12 +459,15 @@ class Replica:
         )
 
     def flush(self, outbox: RoundOutput) -> None:
-        """Write the state machine's state and the commit index to disk even without new entries, so that a restart
-        replays less."""
+        """Write the state machine's state, the log's summary and the commit index to disk even without new entries, so
+        that a restart reads and replays less."""
         self.flushed = self.machine.applied_index
         if self._is_switching:
             return  # the state machine belongs to a deleted generation
         self._put_rows(outbox)
+        if self.halted is None and self.extents and self.flushed - self._summarized >= self._owner.summary_every:
+            self._summarized = self.flushed
+            outbox.round.ops.append(put_summary(self.generation, self.node.term_runs, self.extents))
         commit = self._safe_commit(self.machine.applied_index)
         if commit != self.row.commit_index:
             self.row = replace(self.row, commit_index=commit)
@@ -570,7 +576,7 @@ class Replica:
             CompactionState(snapshot.segment),
         )
         self.extents.restored_ms = self._owner.restored_ms
-        self.flushed = self.machine.applied_index
+        self.flushed = self._summarized = LogIndex(0)
         self._end = LogEnd(self.row.anchor, snapshot.end)
         self.tail = EntryCache(LogIndex(snapshot.meta.index + 1))
         self._read_back = ReadBack(self.id, self.generation)

@@ -3,7 +3,7 @@ transactions, and the gaps of a mirrored topic.
 
 Depth limits must not count these offsets. A consumer cannot commit past a record that it never receives, so they could
 keep a partition full forever. The index is built from the headers of applied entries, like ``log.Extents``, and is
-never stored. Records of an open transaction count as visible, because they may still be committed.
+stored with them. Records of an open transaction count as visible, because they may still be committed.
 
 Hidden offsets are kept as *runs*, with running totals, so that a query is one binary search. To bound memory, old runs
 are merged across the visible records between them. Counts from an offset inside a merged run are too high by at most
@@ -26,6 +26,7 @@ from raftmq.core.records.batch import (
     TRANSACTION_VERSION,
 )
 from raftmq.core.records.log_entry import LogEntry
+from raftmq.internal.v1.log_summary_pb2 import LogSummary
 from raftmq.v1 import types_pb2
 
 MERGE_EVERY = 1_024
@@ -68,6 +69,24 @@ class HiddenOffsets:
     def __len__(self) -> int:
         """Return the number of ranges of undeliverable offsets in memory."""
         return len(self._runs)
+
+    def store(self, summary: LogSummary) -> None:
+        """Add this index to the stored summary of its log."""
+        summary.hidden_ranges.extend([number for run in self._runs for number in run[:4]])
+        for producer, batches in self._open.items():
+            summary.open_ranges.extend([number for run in batches for number in (producer, *run[:4])])
+
+    @classmethod
+    def restored(cls, summary: LogSummary) -> HiddenOffsets:
+        """Raises ValueError if `summary` is malformed."""
+        hidden = cls()
+        records_before = size_before = 0
+        for first, end, records, size in zip(*[iter(summary.hidden_ranges)] * 4, strict=True):
+            hidden._runs.append(_Run(first, end, records, size, records_before, size_before))
+            records_before, size_before = records_before + records, size_before + size
+        for producer, *run in zip(*[iter(summary.open_ranges)] * 5, strict=True):
+            hidden._open.setdefault(producer, []).append(_Run(*run))
+        return hidden
 
     def add(self, entry: LogEntry) -> None:
         """Record an applied entry. Its payload is not needed."""

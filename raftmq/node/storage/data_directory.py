@@ -6,6 +6,7 @@
       marker          the sync checkpoint (sync_checkpoint.py), created first: a missing one means data loss
       marker.new      a marker being made
       db/             RocksDB
+      db/segments/    the segment files. Here, an earlier release reports the disk's format and not a foreign file.
       node-1001/      the data directory of an additional process (``common.process_layout``), which is left alone
 
 The mode is set again at each open, because systemd resets a ``StateDirectory=`` to 0755 before each start, and
@@ -32,6 +33,7 @@ from raftmq.node.storage.sync_checkpoint import sync_directory
 
 MARKER = "marker"
 DATABASE = "db"
+SEGMENTS = "segments"
 _OURS = frozenset({MARKER, MARKER + ".new", DATABASE, *audit.files()})
 _IGNORED = frozenset({"lost+found"})
 INNER = "data"
@@ -79,6 +81,10 @@ class DataDirectory:
     @property
     def database(self) -> Path:
         return self.path / DATABASE
+
+    @property
+    def segments(self) -> Path:
+        return self.database / SEGMENTS
 
     @property
     def has_database(self) -> bool:
@@ -161,8 +167,9 @@ class DataDirectory:
         """Yield all files and directories, parents first."""
         for name in sorted(self._names()):
             yield self.path / name
-        if self.database.is_dir() and not self.database.is_symlink():
-            yield from (self.database / name for name in os.listdir(self.database))
+        for directory in (self.database, self.segments):
+            if directory.is_dir() and not directory.is_symlink():
+                yield from (directory / name for name in os.listdir(directory))
 
     @property
     def _mode(self) -> int:

@@ -22,6 +22,9 @@ EACH_PEER = 16
 STORE_STEP, STORE_MAX = 64, 1024
 """RocksDB's table cache has 64 shards. More than the maximum would not be faster: an open table file takes memory for
 its index, and reopening one takes a fraction of a millisecond."""
+SEGMENTS_FROM, SEGMENTS_MAX = 256, 64
+"""With a limit above the first, segment files stay open between reads. The second is the most that do, however many
+partitions there are."""
 BESIDE = 32
 """The store's other descriptors: directories, logs, and files that are being written."""
 CLIENTS_MIN = 16
@@ -48,9 +51,14 @@ def for_store(limit: int) -> int:
     return min(max(limit // 8 // STORE_STEP, 1) * STORE_STEP, STORE_MAX)
 
 
+def for_segments(limit: int) -> int:
+    """Return the maximum number of segment files that stay open for reading."""
+    return min(max(limit - SEGMENTS_FROM, 0) // STORE_STEP, SEGMENTS_MAX)
+
+
 def for_clients(limit: int, peers: int) -> int:
     """Return the maximum number of client connections in a cluster with `peers` other nodes."""
-    return max(limit - for_store(limit) - BESIDE - ITSELF - for_peers(peers), CLIENTS_MIN)
+    return max(limit - for_store(limit) - for_segments(limit) - BESIDE - ITSELF - for_peers(peers), CLIENTS_MIN)
 
 
 def for_peers(peers: int) -> int:

@@ -27,15 +27,15 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
         raise StorageError(f"a Raft log entry on disk is corrupt (storage generation {generation}): {error}") from error
 
 
-def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """Yield `entries`, and raise StorageError at the first one whose index is out of sequence (starting at `first`) or
-    whose running checksum does not follow from the previous entry.
+def checked(generation: Generation, first: LogIndex | None, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
+    """Yield `entries`, and raise StorageError at the first one whose index is out of sequence (starting at `first`, if
+    that is known) or whose running checksum does not follow from the previous entry.
 
     The hash chain is checked from the second entry on, because only the caller knows what precedes the first.
     """
     expected, chain = first, None
     for entry in entries:
-        if entry.index != expected:
+        if entry.index != expected and expected is not None:
             raise StorageError(
                 f"a replica's stored log has entry {entry.index} where {expected} should be (storage generation "
                 f"{generation})"

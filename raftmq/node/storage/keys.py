@@ -8,7 +8,7 @@ generation of a replica is one contiguous range in each family it has rows in::
     offsets  generation u64, base offset u64    OffsetRow (rows.py)
     times    generation u64, second u64         first offset that was appended in that second, u64
     raft     group u64                          ReplicaRow, protobuf
-    state    generation u64, kind u8, key       derived state, opaque
+    state    generation u64, kind u8, key       derived state, opaque; the log's summary and its segment files
     held     generation u64, key                rows of the compacted segment (records/compacted_segment.py)
     node     name                               rows of the node itself, opaque
 
@@ -22,7 +22,7 @@ import struct
 from enum import StrEnum
 
 from raftmq.common.ids import Generation, GroupId
-from raftmq.node.io_interfaces import StateKind, StorageError
+from raftmq.node.io_interfaces import RowKind, StorageError
 
 GENERATION_MAX = (1 << 63) - 1
 TIME_BUCKET_MS = 1000
@@ -46,7 +46,9 @@ class Family(StrEnum):
     NODE = "node"
 
 
-REPLICA_FAMILIES = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES, Family.STATE, Family.HELD)
+LOG_FAMILIES = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
+"""The families that hold log entries and their indexes."""
+REPLICA_FAMILIES = (*LOG_FAMILIES, Family.STATE, Family.HELD)
 """The families whose keys start with a generation."""
 
 
@@ -99,12 +101,12 @@ def key_group(key: bytes) -> GroupId:
     return GroupId(value_number(key))
 
 
-def state_key(generation: Generation, kind: StateKind, key: bytes) -> bytes:
+def state_key(generation: Generation, kind: RowKind, key: bytes) -> bytes:
     return _STATE.pack(generation, kind) + key
 
 
 def state_range(
-    generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+    generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
 ) -> tuple[bytes, bytes]:
     """Return the RocksDB key range of the state machine's keys in [`begin`, `end`), by default all keys of that kind.
     `kind` must be between 1 and 254.
@@ -114,7 +116,7 @@ def state_range(
     return state_key(generation, kind, begin), limit
 
 
-def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:
+def state_suffix(key: bytes, generation: Generation, kind: RowKind) -> bytes:
     """Return the state machine's key from a RocksDB key of the ``state`` column family, by removing its prefix. Raises
     StorageError if the prefix does not match `generation` and `kind`."""
     prefix = _STATE.pack(generation, kind)

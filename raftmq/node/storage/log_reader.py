@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry, crc32c
-from raftmq.node.io_interfaces import BatchRow, StateKind, StorageError
+from raftmq.node.io_interfaces import BatchRow, RowKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
 from raftmq.node.storage.integrity_checks import checked, decode_entry, is_data_row
 from raftmq.node.storage.keys import (
@@ -28,6 +29,9 @@ from raftmq.node.storage.row_codec import OffsetRow, decode_offset
 
 T = TypeVar("T")
 
+_ENTRIES_PER_TURN = 64
+"""A background read releases the GIL after so many entries. Otherwise the event loop would wait 5 ms for it."""
+
 
 class StoredLogs:
     """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread.
@@ -39,6 +43,9 @@ class StoredLogs:
     def __init__(self, database: Database) -> None:
         self._database = database
 
+    def check(self) -> None:
+        self._database.check()
+
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         _, end = generation_range(generation)
         rows = self._database.cursor(Family.LOG, pair_key(generation, first), end)
@@ -46,12 +53,12 @@ class StoredLogs:
         return self._released(rows, checked(generation, first, entries))
 
     def state(
-        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+        self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._database.cursor(Family.STATE, *state_range(generation, kind, begin, end))
         return self._released(rows, ((state_suffix(key, generation, kind), value) for key, value in rows))
 
-    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
+    def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.STATE, [state_key(generation, kind, key) for key in keys])
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -86,6 +93,19 @@ class StoredLogs:
                 f"a replica's stored log has no entry {first + len(entries)} (storage generation {generation}; the "
                 f"read requested entries up to {last})"
             )
+        return entries
+
+    def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
+        """Return the oldest entries at or after index `first`, until they reach one of the limits or the log ends."""
+        begin, (_, end) = pair_key(generation, first), generation_range(generation)
+        entries: list[LogEntry] = []
+        with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
+            for entry in checked(generation, None, _whole(generation, rows, payloads)):
+                entries.append(entry)
+                if (max_bytes := max_bytes - entry.size) <= 0 or len(entries) >= max_entries:
+                    break
+                if len(entries) % _ENTRIES_PER_TURN == 0:
+                    time.sleep(0)
         return entries
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:

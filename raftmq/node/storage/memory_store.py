@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
 
@@ -29,7 +30,7 @@ from raftmq.node.io_interfaces import (
     PutReplica,
     PutState,
     ReplicaRow,
-    StateKind,
+    RowKind,
     StorageError,
     StorageRefused,
     StorageStalled,
@@ -42,6 +43,7 @@ from raftmq.node.storage.integrity_checks import checked, decode_entry
 from raftmq.node.storage.keys import node_key
 from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
 from raftmq.node.storage.row_codec import DiskIdentity
+from raftmq.node.storage.segments.memory_files import MemoryFiles
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 
@@ -122,7 +124,7 @@ class Image:
     disk: DiskIdentity
     logs: dict[Generation, MemoryLog] = field(default_factory=dict)
     rows: dict[GroupId, ReplicaRow] = field(default_factory=dict)
-    states: dict[Generation, dict[tuple[StateKind, bytes], bytes]] = field(default_factory=dict)
+    states: dict[Generation, dict[tuple[RowKind, bytes], bytes]] = field(default_factory=dict)
     held: dict[Generation, HeldRows] = field(default_factory=dict)
     node: dict[bytes, bytes] = field(default_factory=dict)
 
@@ -175,7 +177,7 @@ class Image:
 
 
 def _state_keys(
-    rows: dict[tuple[StateKind, bytes], bytes], kind: StateKind, begin: bytes, end: bytes | None
+    rows: dict[tuple[RowKind, bytes], bytes], kind: RowKind, begin: bytes, end: bytes | None
 ) -> list[bytes]:
     return sorted(key for found, key in rows if found == kind and begin <= key and (end is None or key < end))
 
@@ -195,6 +197,8 @@ class Disk:
 
     base: Image
     mark: MarkerRecord
+    files: MemoryFiles
+    """The segment files. The store itself uses them only to inject faults."""
     journal: list[Sequence[WriteOp | DiskIdentity]] = field(default_factory=list)
     synced: int = 0
     sequence: int = 0
@@ -204,7 +208,7 @@ class Disk:
         """Return a copy of the simulated disk that has only its synced writes."""
         sequence = self.sequence - (len(self.journal) - self.synced)
         journal = self.journal[: self.synced]
-        return replace(self, base=self.base.copy(), journal=journal, sequence=sequence, damaged=set(self.damaged))
+        return Disk(self.base.copy(), self.mark, self.files.copy(), journal, self.synced, sequence, set(self.damaged))
 
     def node_value(self, name: str) -> bytes | None:
         """Return the durable value of a key in the ``node`` column family."""
@@ -222,8 +226,8 @@ class MemoryStore:
         """Create a store on a new, empty simulated disk. The caller derives `store_id` from the simulation's random
         seed."""
         assert store_id > 0
-        disk = Disk(Image(DiskIdentity(node, store_id, BootCount(0))), MarkerRecord(BootCount(0), 0, Term(0), 0))
-        self._start(disk)
+        image, mark = Image(DiskIdentity(node, store_id, BootCount(0))), MarkerRecord(BootCount(0), 0, Term(0), 0)
+        self._start(Disk(image, mark, MemoryFiles(store_id)))
 
     def _start(self, disk: Disk) -> None:
         self._disk = disk
@@ -313,6 +317,7 @@ class MemoryStore:
         disk.sequence -= len(disk.journal) - kept
         del disk.journal[kept:]
         disk.synced = kept
+        disk.files.crash()
         self._failure = "the power was cut"
 
     @property
@@ -346,11 +351,11 @@ class MemoryStore:
     # -- reads -----------------------------------------------------------------------------------------------------
 
     def node_value(self, name: str) -> bytes | None:
-        self._check()
+        self.check()
         return self._image.node.get(node_key(name))
 
     def replicas(self) -> list[ReplicaRow]:
-        self._check()
+        self.check()
         return [row for _, row in sorted(self._image.rows.items())]
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
@@ -378,6 +383,15 @@ class MemoryStore:
                 f"requested entries up to {last})"
             )
         return found
+
+    def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
+        log, found = self._log(generation), list[LogEntry]()
+        at = log.position(first)
+        for entry in self._readable(generation, self._as_read(generation, log.entries[at : at + max_entries])):
+            found.append(entry)
+            if (max_bytes := max_bytes - entry.size) <= 0:
+                break
+        return list(checked(generation, None, found))
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         log = self._log(generation)
@@ -410,10 +424,18 @@ class MemoryStore:
         """Whether the store can no longer be read or written, so that its process must end."""
         return self._failure is not None
 
-    def peek(self, generation: Generation, index: LogIndex) -> LogEntry:
-        """Return the entry at `index` as it was written, bypassing all injected faults."""
-        log = self._log(generation)
-        return log.entries[log.position(index)]
+    @contextmanager
+    def intact(self, *, with_damage: bool = False) -> Iterator[None]:
+        """Let an observer read everything as it was written or, with `with_damage`, as it is stored. The injected
+        faults stay for the node."""
+        disk = self._disk
+        flip, self._flip = self._flip, None
+        damaged, disk.damaged = disk.damaged, disk.damaged if with_damage else set()
+        disk.files.is_intact = not with_damage
+        try:
+            yield
+        finally:
+            self._flip, disk.damaged, disk.files.is_intact = flip, damaged, False
 
     def _as_read(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:
         """Return `entries` with the injected bit flip, if one is pending. Raises StorageError if a checksum detects
@@ -435,36 +457,37 @@ class MemoryStore:
         return batches[at].base_offset if at < len(batches) else None
 
     def state(
-        self, generation: Generation, kind: StateKind, begin: bytes = b"", end: bytes | None = None
+        self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        self._check()
+        self.check()
         rows = self._image.states.get(generation, {})
         return iter([(key, rows[kind, key]) for key in _state_keys(rows, kind, begin, end)])
 
-    def state_values(self, generation: Generation, kind: StateKind, keys: Sequence[bytes]) -> list[bytes | None]:
-        self._check()
+    def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
+        self.check()
         rows = self._image.states.get(generation, {})
         return [rows.get((kind, key)) for key in keys]
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        self._check()
+        self.check()
         return iter(self._image.held.get(generation, NOTHING_HELD).range(begin, end))
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        self._check()
+        self.check()
         values = self._image.held.get(generation, NOTHING_HELD).values
         return [values.get(key) for key in keys]
 
     def _readable(self, generation: Generation, entries: Sequence[LogEntry]) -> Iterator[LogEntry]:
         for entry in entries:
             if (generation, entry.index) in self._disk.damaged:
+                self.corrupted += 1
                 raise StorageError(f"Raft log entry {entry.index} is damaged (storage generation {generation})")
             yield entry
 
     # -- writes ----------------------------------------------------------------------------------------------------
 
     def write(self, ops: Sequence[WriteOp]) -> None:
-        self._check()
+        self.check()
         if self._stall_next:
             self._stall_next = False
             raise StorageStalled("simulated write stall")
@@ -485,7 +508,7 @@ class MemoryStore:
         """Make all writes durable. As on a real disk, the sync checkpoint that detects lost writes becomes durable one
         sync later.
         """
-        self._check()
+        self.check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):
             self._disk.mark = mark._replace(term=self._term, groups=self._groups)
@@ -499,14 +522,32 @@ class MemoryStore:
             disk.base.apply(disk.journal.pop(0))
             disk.synced -= 1
 
+    def sync_log(self) -> None:
+        self.check()
+        if self._fail_sync_next:
+            self._fail("a sync failed")
+        self._disk.synced = len(self._disk.journal)
+
+    @property
+    def has_segments(self) -> bool:
+        return self._image.disk.has_segments
+
+    def allow_segments(self) -> None:
+        self.check()
+        self._append([replace(self._image.disk, has_segments=True)])
+
+    def fail(self, what: str, error: Exception) -> StorageError:
+        self._failure = what
+        return StorageError(f"{what}: {error}")
+
     def settle(self) -> None:
-        self._check()
+        self.check()
         if self._pending is not None:
             self._disk.mark = self._pending._replace(term=self._term, groups=self._groups)
             self._pending = None
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
-        self._check()
+        self.check()
         before = self._image.disk
         suspicion = suspect(self.replicas(), None, before.lost, term)
         disk = replace(before, boot_count=BootCount(max(boot_count, before.boot_count)), lost=suspicion.lost)
@@ -525,10 +566,10 @@ class MemoryStore:
         self._disk.sequence += 1
 
     def _log(self, generation: Generation) -> MemoryLog:
-        self._check()
+        self.check()
         return self._image.logs.get(generation, NO_LOG)
 
-    def _check(self) -> None:
+    def check(self) -> None:
         if self._failure is not None:
             raise StorageError(f"the in-memory store is unusable after an earlier failure: {self._failure}")
 

@@ -41,11 +41,12 @@ class Tuning:
     """Maximum total size of the write-ahead logs. Without it, small column families, whose memtables never fill, would
     pin every log, and a restart after a crash would then replay gigabytes."""
     blob_from: int = 1024
-    """Payloads above this size go to blob files, so that each byte is written at most twice and not at every
-    compaction."""
-    blob_age_cutoff: float = 0.05
-    """Share of the oldest blob files whose live values a compaction rewrites. It is low because a log is trimmed in the
-    order in which it was written. The oldest files soon hold no live values, so rewriting them would be wasted work."""
+    """Until the disk has segment files, payloads above this size go to blob files, which compactions do not rewrite."""
+
+    @property
+    def checkpoint_bytes(self) -> int:
+        """The most that may be written between two checkpoints (``checkpointer``)."""
+        return self.data_memtable * 3 // 4
 
     @classmethod
     def of(cls, capacity: int) -> Tuning:
@@ -94,8 +95,22 @@ def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
         options.set_enable_blob_files(True)
         options.set_min_blob_size(tuning.blob_from)
         options.set_enable_blob_gc(True)
-        options.set_blob_gc_age_cutoff(tuning.blob_age_cutoff)
+        # RocksDB would copy the oldest files whether or not they hold garbage. Only `Database.compact` raises this.
+        options.set_blob_gc_age_cutoff(0.0)
     return options
+
+
+def segmented_payload_options(tuning: Tuning) -> dict[str, str]:
+    """Return the options of ``payload`` that change once a disk has segment files.
+
+    Only short tails still reach RocksDB's files, and each would keep a whole blob file. Checkpoints flush the memtable,
+    so it gets room for what arrives during one.
+    """
+    return {
+        "enable_blob_files": "false",
+        "write_buffer_size": str(2 * tuning.data_memtable),
+        "max_write_buffer_number": str(max(2, tuning.data_memtables // 2)),
+    }
 
 
 def forced() -> CompactOptions:

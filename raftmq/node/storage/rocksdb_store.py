@@ -7,8 +7,10 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
@@ -22,10 +24,11 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.storage.data_directory import DataDirectory
-from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
+from raftmq.node.storage.keys import IDENTITY_KEY, LOG_FAMILIES, REPLICA_FAMILIES, Family, generation_range, node_key
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
-from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
+from raftmq.node.storage.row_codec import decode_identity, encode_identity
 from raftmq.node.storage.startup_verification import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 from raftmq.node.storage.write_batch import BatchBuilder, Tails
@@ -37,8 +40,8 @@ _WORTH_FILES_BYTES = 2 * 1024 * 1024
 
 
 class RocksStore(StoredLogs):
-    """Implements ``interfaces.Store`` with RocksDB. Only one process may open it at a time, and a failed write or sync
-    makes it unusable.
+    """Implements ``segments.store.TailStore`` with RocksDB. Only one process may open it at a time, and a failed write
+    or sync makes it unusable. Its logs lack the entries in segment files, so nodes use it through ``DiskStore``.
 
     Reads may come from any thread, at any moment; after ``close`` they raise StorageError, and an iterator that
     was not finished by then does so at its next step.
@@ -50,7 +53,8 @@ class RocksStore(StoredLogs):
         Raises StorageRefused, or StorageExhausted if the cause may be temporary. The message says what to do.
         """
         self._directory = DataDirectory(Path(path))
-        opened = self._open(node, tuning or Tuning.of(capacity(self._directory.path)))
+        self.tuning = tuning or Tuning.of(capacity(self._directory.path))
+        opened = self._open(node, self.tuning)
         super().__init__(opened.database)
         self._marker = opened.marker
         self._settled_at = time.monotonic()
@@ -59,6 +63,8 @@ class RocksStore(StoredLogs):
         self._generations: dict[GroupId, Generation] = {
             row.group: row.generation for row in read_replicas(opened.database)
         }
+        self._dropped: deque[Generation] = deque()
+        self.has_segments = opened.disk.has_segments
         self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
         self.suspect_reason = opened.suspect_reason
         """A readable reason why this open found the disk suspect, or None."""
@@ -102,6 +108,7 @@ class RocksStore(StoredLogs):
                 self._generations.pop(group, None)
             else:
                 self._generations[group] = generation
+        self._dropped += builder.dropped
         if builder.term > self._term:
             self._term = builder.term
         if builder.groups > self._groups:
@@ -125,6 +132,21 @@ class RocksStore(StoredLogs):
             self.settle()
         self._database.sync()
         self._note(sequence)
+
+    def sync_log(self) -> None:
+        self._database.sync()
+
+    def allow_segments(self) -> None:
+        value = self._database.get(Family.NODE, IDENTITY_KEY)
+        assert value is not None, "an open database has an identity"
+        self._database.set_options(Family.PAYLOAD, segmented_payload_options(self.tuning))
+        batch = self._database.batch()
+        batch.put(Family.NODE, IDENTITY_KEY, encode_identity(replace(decode_identity(value), has_segments=True)))
+        self._database.write(batch)
+        self.has_segments = True
+
+    def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        return self._database.fail(what, error)
 
     def settle(self) -> None:
         self._database.check()
@@ -156,28 +178,55 @@ class RocksStore(StoredLogs):
         if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
             self.flush()
 
-    def flush(self) -> None:
-        """Flush the memtables to files. This can take seconds, and runs on its own thread beside reads and writes.
-        Raises StorageError, or StorageExhausted if the disk has no space."""
+    @property
+    def replica_count(self) -> int:
+        return len(self._generations)
+
+    @property
+    def log_file_bytes(self) -> int:
+        """The size of RocksDB's files that hold log entries, including deleted ones. Raises StorageError."""
+        return sum(map(self._database.file_bytes, LOG_FAMILIES))
+
+    @property
+    def garbage_bytes(self) -> int:
+        """The size of the deleted payloads that are known to remain in RocksDB's files. Raises StorageError."""
+        return self._database.blob_garbage_bytes(Family.PAYLOAD)
+
+    def flush(self, families: Iterable[Family] = Family) -> None:
+        """Flush the memtables to files, which also releases the write-ahead logs. This can take seconds, and runs on
+        its own thread beside reads and writes. Raises StorageError, or StorageExhausted if the disk has no space."""
         if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
             raise StorageExhausted("there is not enough disk space to flush the memtables")
-        for family in REPLICA_FAMILIES:
+        for family in families:
             self._database.flush(family)
 
     def reclaim(self, spare: int) -> None:
-        """Return the space of deleted data to the file system.
+        """Return as much space of deleted data to the file system as possible, because the disk is nearly full.
 
         This takes seconds, runs on its own thread beside reads and writes, and uses up to `spare` more bytes before it
         frees any. Raises StorageError, or StorageExhausted if there is not enough space to start; try again later then.
         """
-        if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
-            raise StorageExhausted(
-                "the space of deleted data cannot be reclaimed until there is enough disk space to flush the memtables"
-            )
+        self.flush()
         for family in REPLICA_FAMILIES:
-            self._database.flush(family)
-        for family in REPLICA_FAMILIES:
-            self._database.compact(family, spare)
+            self._database.compact(family)
+        self._database.collect_blobs(Family.PAYLOAD, spare)
+
+    def compact_logs(self, spare: int) -> None:
+        """Return the space of removed log entries. Unlike `reclaim`, this copies no more payloads than it has found
+        garbage."""
+        self.flush(LOG_FAMILIES)
+        for family in LOG_FAMILIES:
+            self._database.compact(family)
+        self._database.collect_blobs(Family.PAYLOAD, min(spare, self.garbage_bytes))
+
+    def compact_dropped(self) -> None:
+        """Return the space that the state and the compacted segments of dropped replicas take, if it may be much.
+        Raises the same errors as `reclaim`."""
+        dropped = [self._dropped.popleft() for _ in range(len(self._dropped))]
+        for family in (Family.STATE, Family.HELD) if dropped else ():
+            if self._database.file_bytes(family) > self.tuning.small_memtable:
+                self.flush([family])
+                self._database.compact(family, generation_range(min(dropped))[0], generation_range(max(dropped))[1])
 
     def _note(self, sequence: int) -> None:
         mark = MarkerRecord(self._marker.mark.boot_count, sequence, self._term, self._groups)

@@ -47,7 +47,7 @@ def linked(database: Path) -> TemporaryDirectory[str]:
 
     Raises OSError, also for a file without read permission, because it is then unknown whether that file is damaged.
     """
-    files = [file.absolute() for file in database.iterdir() if file.name != _OF_THE_BINDING]
+    files = [file.absolute() for file in database.iterdir() if file.name != _OF_THE_BINDING and not file.is_dir()]
     for file in files:
         with file.open("rb"):
             pass
@@ -184,7 +184,7 @@ class Cursor:
 
 
 class Database:
-    """One open RocksDB. Writes, syncs and close come from one thread at a time, reads from any."""
+    """One open RocksDB. Writes and close come from one thread at a time, everything else from any."""
 
     def __init__(
         self, path: Path, tuning: Tuning, *, create: bool, read_only: bool = False, whole: bool = False
@@ -211,7 +211,7 @@ class Database:
                 raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
             raise storage_error(f"RocksDB cannot open {path}", error) from error
         self._write_options = write_options()
-        self._age_cutoff = tuning.blob_age_cutoff
+        self._syncing, self._compacting = threading.Lock(), threading.Lock()
         self._gate = threading.Lock()
         # Weak, so that a scan that was created but never started pins nothing once it is unreferenced.
         self._cursors: WeakSet[Cursor] = WeakSet()
@@ -276,12 +276,24 @@ class Database:
         self._pace.taken(size)
 
     def sync(self) -> None:
-        """Make every write durable; other threads run meanwhile. Raises StorageError."""
+        """Make every write durable; other threads run meanwhile. Raises StorageError.
+
+        Syncs take turns, because the kernel reports a failure to only one of two that overlap.
+        """
+        with self._syncing:
+            self.check()
+            try:
+                self._rocks.flush_wal(True)
+            except Exception as error:
+                raise self.fail("a sync failed", error) from error
+
+    def set_options(self, family: Family, options: dict[str, str]) -> None:
+        """Change options of a column family until the database is closed. Raises the same errors as ``flush``."""
         self.check()
         try:
-            self._rocks.flush_wal(True)
+            self._tables[family].set_options(options)
         except Exception as error:
-            raise self.fail("a sync failed", error) from error
+            raise self._unfinished(f"the options of column family {family} cannot be changed", error) from error
 
     def flush(self, family: Family) -> None:
         """Move a column family's data from the write-ahead log to table files, durably. Raises StorageError, or
@@ -293,33 +305,53 @@ class Database:
         except Exception as error:
             raise self._unfinished(f"a flush of column family {family} failed", error) from error
 
-    def compact(self, family: Family, spare: int) -> None:
+    def compact(self, family: Family, begin: bytes | None = None, end: bytes | None = None) -> None:
         """Rewrite a column family's files without the deleted keys. Other threads keep running. Raises the same errors
-        as ``flush``.
+        as ``flush``."""
+        with self._compaction(family) as table:
+            table.compact_range(begin, end)
 
-        A blob file is removed only when none of its values is live. To that end, up to `spare` bytes of live values may
-        be copied out of the oldest blob files before any of them is removed.
+    def collect_blobs(self, family: Family, copy_bytes_max: int) -> None:
+        """Remove the oldest blob files if enough of their data is garbage, as the last ``compact`` has found.
+
+        A blob file is removed only when none of its values is live, so up to `copy_bytes_max` bytes of live values are
+        copied first. Raises the same errors as ``flush``.
         """
+        stored, garbage = self._property(family, "live-blob-file-size"), self.blob_garbage_bytes(family)
+        if garbage * _GARBAGE_SHARE_MIN <= stored:
+            return
+        with self._compaction(family) as table:
+            table.set_options({_AGE_CUTOFF: str(1 if stored - garbage <= copy_bytes_max else copy_bytes_max / stored)})
+            try:
+                table.compact_range(None, None, forced())
+            finally:
+                table.set_options({_AGE_CUTOFF: "0"})
+
+    @contextmanager
+    def _compaction(self, family: Family) -> Iterator[Rdict]:
+        with self._compacting:
+            self.check()
+            try:
+                yield self._tables[family]
+            except Exception as error:
+                raise self._unfinished(f"a compaction of column family {family} failed", error) from error
+
+    def file_bytes(self, family: Family) -> int:
+        """Return the size of a column family's table and blob files."""
+        return self._property(family, "live-sst-files-size") + self._property(family, "live-blob-file-size")
+
+    def blob_garbage_bytes(self, family: Family) -> int:
+        """Return the size of the deleted values that compactions have found in blob files."""
+        return self._property(family, "live-blob-file-garbage-size")
+
+    def _property(self, family: Family, name: str) -> int:
         self.check()
-        table = self._tables[family]
-        try:
-            table.compact_range(None, None)
-            stored = table.property_int_value("rocksdb.live-blob-file-size") or 0
-            garbage = table.property_int_value("rocksdb.live-blob-file-garbage-size") or 0
-            if garbage * _GARBAGE_SHARE_MIN > stored:
-                table.set_options({_AGE_CUTOFF: str(min(1.0, spare / stored))})
-                try:
-                    table.compact_range(None, None, forced())
-                finally:
-                    table.set_options({_AGE_CUTOFF: str(self._age_cutoff)})
-        except Exception as error:
-            raise self._unfinished(f"a compaction of column family {family} failed", error) from error
+        return self._tables[family].property_int_value(f"rocksdb.{name}") or 0
 
     @property
     def unflushed_bytes(self) -> int:
         """An upper bound on what flushing all column families would write."""
-        self.check()
-        return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
+        return sum(self._property(family, "cur-size-all-mem-tables") for family in Family)
 
     @property
     def cached_bytes(self) -> int:

@@ -37,6 +37,8 @@ TRUNCATED_METADATA_FORMAT = 2
 """Marks the row of group 0 once its log is truncated. The fields are the same, but releases that need the whole log
 refuse to open the disk and ask for the release that wrote it."""
 STORE_FORMAT = 1
+SEGMENTED_STORE_FORMAT = 2
+"""Marks the identity of a disk that may have segment files. Earlier releases would take its logs for damaged."""
 
 _CRC = struct.Struct(">I")
 
@@ -207,12 +209,13 @@ class DiskIdentity:
     store_id: StoreId
     boot_count: BootCount
     lost: LostTail | None = None
+    has_segments: bool = False
 
 
 def encode_identity(identity: DiskIdentity) -> bytes:
     lost = identity.lost
     body = _IDENTITY.pack(
-        STORE_FORMAT,
+        SEGMENTED_STORE_FORMAT if identity.has_segments else STORE_FORMAT,
         identity.node,
         identity.store_id,
         identity.boot_count,
@@ -225,10 +228,10 @@ def encode_identity(identity: DiskIdentity) -> bytes:
 
 def decode_identity(value: bytes) -> DiskIdentity:
     """Decode the stored identity of a data directory. Raises StorageError if it is damaged or has an unknown format."""
-    if len(value) >= 2 and (fmt := int.from_bytes(value[:2], "big")) != STORE_FORMAT:
+    if len(value) >= 2 and (fmt := int.from_bytes(value[:2], "big")) not in (STORE_FORMAT, SEGMENTED_STORE_FORMAT):
         raise UnknownFormat(
-            f"the data directory has format {fmt}, but this version reads {STORE_FORMAT}: "
-            "start the version of raftmq that wrote it"
+            f"the data directory has format {fmt}, but this version reads {STORE_FORMAT} and "
+            f"{SEGMENTED_STORE_FORMAT}: start the version of raftmq that wrote it"
         )
     if len(value) != _IDENTITY.size + _CRC.size:
         raise StorageError(
@@ -237,6 +240,6 @@ def decode_identity(value: bytes) -> DiskIdentity:
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
         raise StorageError("the data directory's stored node identity is corrupt: checksum mismatch")
-    _, node, store, boot, is_lost, group, term = _IDENTITY.unpack(body)
+    fmt, node, store, boot, is_lost, group, term = _IDENTITY.unpack(body)
     lost = LostTail(GroupId(group), Term(term)) if is_lost else None
-    return DiskIdentity(NodeId(node), StoreId(store), BootCount(boot), lost)
+    return DiskIdentity(NodeId(node), StoreId(store), BootCount(boot), lost, fmt == SEGMENTED_STORE_FORMAT)

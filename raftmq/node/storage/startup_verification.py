@@ -24,7 +24,7 @@ from raftmq.node.io_interfaces import ReplicaRow, StorageError, StorageRefused
 from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
 from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
-from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
 from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import (
     DiskIdentity,
@@ -72,6 +72,8 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedD
     database = Database(directory.database, tuning, create=founding)
     try:
         before = _identify(database, directory, node, found)
+        if before.has_segments:
+            database.set_options(Family.PAYLOAD, segmented_payload_options(tuning))
         return _boot(database, directory, before, found)
     except BaseException:
         database.close(flush=False)

@@ -6,7 +6,7 @@ Nothing is repaired or changed. The checks cover:
     the sync checkpoint   both slots, and that every write that it lists as synced is present
     the node          the identity row
     each replica      see ``verify_log``
-    the rest          rows that belong to no replica
+    the rest          rows and segment files that belong to no replica
 
 A finding is an ERROR if something is lost or wrong, and a NOTE if a node would continue without loss.
 """
@@ -31,10 +31,13 @@ from raftmq.node.storage.keys import (
     key_group,
     value_number,
 )
+from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.lost_write_detection import loss
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import DiskIdentity, UnknownFormat, decode_identity, decode_replica
+from raftmq.node.storage.segments.files import DirectoryFiles, Files
+from raftmq.node.storage.segments.logs import SegmentedLogs
 from raftmq.node.storage.sync_checkpoint import SLOT_BYTES, MarkerLost, decode_mark, read_marker
 from raftmq.node.storage.verify_log import LogReport, check_replica
 
@@ -110,7 +113,7 @@ def _check(directory: DataDirectory, report: Report) -> None:
     try:
         report.identity = _identity(database, report)
         _check_marker(directory, database, report)
-        _check_replicas(database, report)
+        _check_replicas(database, DirectoryFiles(directory.segments), report)
     finally:
         database.close(flush=False)
     _check_end(directory, report)
@@ -165,7 +168,8 @@ def _check_end(directory: DataDirectory, report: Report) -> None:
         )
 
 
-def _check_replicas(database: Database, report: Report) -> None:
+def _check_replicas(database: Database, files: Files, report: Report) -> None:
+    logs = SegmentedLogs(StoredLogs(database), files)
     known: set[Generation] = set()
     for row in _rows(database, report):
         known.add(row.generation)
@@ -180,7 +184,7 @@ def _check_replicas(database: Database, report: Report) -> None:
             report.note(
                 place, "a snapshot was being received when the node stopped: the next start removes the partial data"
             )
-        checked = check_replica(database, row)
+        checked = check_replica(database, logs, row)
         report.replicas.append(checked)
         for text in checked.problems:
             report.error(place, text)
@@ -198,6 +202,8 @@ def _check_replicas(database: Database, report: Report) -> None:
         report.note(
             "database", f"generation {generation} belongs to no replica: leftover data in {', '.join(families)}"
         )
+    if orphans := logs.catalog.unlisted(files.names()):
+        report.note("database", f"{len(orphans)} segment files belong to no log: the next start removes them")
 
 
 def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:

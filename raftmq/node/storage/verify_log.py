@@ -2,9 +2,10 @@
 against it.
 
 log       no missing index or offset, valid checksums and hash chain, terms and clocks that never decrease
+files     every listed segment file is present, with a valid index
 payload   present for exactly the data entries, with the right length and checksum
-offsets   exactly what the entries imply
-times     the first offset of each second
+offsets   exactly what the entries of the tail imply
+times     the first offset of each second of the tail
 state     equal to a replay of the log, if the log still has its first entry
 segment   the compacted segment (``verify_segment``)
 row       term, commit index and configurations match the log
@@ -29,9 +30,11 @@ from raftmq.node.storage.keys import TIME_BUCKET_MS, Family, generation_range, p
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import encode_offset
+from raftmq.node.storage.segments.logs import SegmentedLogs
 from raftmq.node.storage.verify_segment import check_segment
 from raftmq.v1 import types_pb2
 
+READ_BYTES = 1024 * 1024
 PROBLEMS_MAX = 20
 """Maximum number of problems reported per replica. A damaged file may hold thousands of its rows."""
 
@@ -60,14 +63,14 @@ class LogReport:
             self.dropped += 1
 
 
-def check_replica(database: Database, row: ReplicaRow) -> LogReport:
+def check_replica(database: Database, logs: SegmentedLogs, row: ReplicaRow) -> LogReport:
     """Read and verify all stored data of the replica whose metadata is `row`."""
     report = LogReport(
         row.group, row.generation, row.suspect, row.raft_start, row.raft_start, row.anchor.offset, row.anchor.offset
     )
     check = _Check(database, row, report)
     try:
-        check.log()
+        check.log(logs)
     except StorageError as error:
         report.problem(str(error))
     try:
@@ -133,21 +136,43 @@ class _Check:
         self._at_applied: LogEntry | None = None
         self._memberships = dict(row.memberships)
         self._newest_second = -1
+        self._tail_start = (row.raft_start, row.anchor.offset)
+        """The index and offset from which the log is in the database."""
 
     # -- the log -----------------------------------------------------------------------------------------------------
 
-    def log(self) -> None:
+    def _files(self, logs: SegmentedLogs) -> bytes | None:
+        """Check the entries in segment files, and return the running checksum after them if it is known."""
+        generation, report = self._row.generation, self._report
+        chain: bytes | None = self._row.anchor.chain
+        for segment in logs.catalog.get(generation):
+            index = segment.first_index
+            try:
+                while index < segment.next_index:
+                    for entry in logs.reader.entries(generation, (segment,), index, segment.next_index - 1, READ_BYTES):
+                        self._entry(index, entry.row, chain)
+                        index, chain = index + 1, entry.chain
+                        report.payload_bytes += len(entry.payload)
+                        if entry.kind is EntryKind.DATA:
+                            self._check_batch_header(entry)
+            except StorageError as error:
+                report.problem(f"entries {index} to {segment.next_index - 1}: {error}")
+                report.next_index, chain, self._replays = LogIndex(segment.next_index), None, False
+            self._tail_start = LogIndex(segment.next_index), Offset(segment.next_offset)
+        return chain
+
+    def log(self, logs: SegmentedLogs) -> None:
         """Check every log entry with its payload and index entries. Raises StorageError if a column family cannot be
         read to its end.
         """
         generation, report = self._row.generation, self._report
+        chain = self._files(logs)
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
         with self._database.scans([(family, low, high) for family in families]) as cursors:
             payloads = _CompanionRows(cursors[1], self._surplus("payload", "entry"))
             offsets = _CompanionRows(cursors[2], self._surplus("row of the offset index", "offset"))
             times = _CompanionRows(cursors[3], self._surplus_second)
-            chain: bytes | None = self._row.anchor.chain
             for key, value in cursors[0]:
                 entry = self._entry(pair_number(key, generation), value, chain)
                 chain = None if entry is None else entry.chain
@@ -217,6 +242,16 @@ class _Check:
             if len(payload) != entry.stored_bytes - len(entry.row) or crc32c(payload) != entry.payload_crc:
                 report.problem(f"entry {index}: its payload fails its checksum")
                 payload = None
+        self._check_batch_header(entry)
+        stored = offsets.take(pair_key(self._row.generation, entry.base_offset))
+        if stored is None:
+            report.problem(f"offset {entry.base_offset} is missing from the offset index")
+        elif payload is not None and stored != encode_offset(replace(entry, payload=payload)):
+            report.problem(f"the offset index and the log disagree about offset {entry.base_offset}")
+        self._check_second(entry, times)
+
+    def _check_batch_header(self, entry: LogEntry) -> None:
+        report, index = self._report, entry.index
         try:
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:
@@ -224,12 +259,6 @@ class _Check:
         else:
             if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
                 report.problem(f"entry {index}: its batch header belongs to another batch")
-        stored = offsets.take(pair_key(self._row.generation, entry.base_offset))
-        if stored is None:
-            report.problem(f"offset {entry.base_offset} is missing from the offset index")
-        elif payload is not None and stored != encode_offset(replace(entry, payload=payload)):
-            report.problem(f"the offset index and the log disagree about offset {entry.base_offset}")
-        self._check_second(entry, times)
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
         """Check that the time index has the right first offset for the second in which `entry` was appended.
@@ -242,10 +271,10 @@ class _Check:
         is_first, self._newest_second = self._newest_second < 0, second
         stored = times.take(pair_key(self._row.generation, second))
         if stored is None:
-            if not (is_first and self._row.raft_start > 1):
+            if not (is_first and self._tail_start[0] > 1):
                 self._report.problem(f"the time index lacks second {second}")
         elif value_number(stored) != entry.base_offset and not (
-            is_first and value_number(stored) < entry.base_offset and self._row.raft_start > 1
+            is_first and value_number(stored) < entry.base_offset and self._tail_start[0] > 1
         ):
             self._report.problem(f"the time index has offset {value_number(stored)} for second {second}")
 
@@ -258,7 +287,7 @@ class _Check:
         return report
 
     def _surplus_second(self, key: bytes, value: bytes) -> None:
-        if value_number(value) >= self._row.anchor.offset:
+        if value_number(value) >= self._tail_start[1]:
             self._report.problem(
                 f"the time index has second {pair_number(key, self._row.generation)}, but the log does not"
             )

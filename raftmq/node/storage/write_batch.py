@@ -132,6 +132,7 @@ class BatchBuilder:
         """The ends of the logs after this batch, or None for a dropped log."""
         self.generations: dict[GroupId, Generation | None] = {}
         """The generations in the replica rows after this batch, or None for a deleted row."""
+        self.dropped: list[Generation] = []
         self.term = Term(0)
         self.groups = 0
         """The upper bounds on terms and Raft groups for the sync checkpoint."""
@@ -196,6 +197,7 @@ class BatchBuilder:
             self.generations[op.group] = None
         self._logs.pop(op.generation, None)
         self.tails[op.generation] = None
+        self.dropped.append(op.generation)
 
     def _trim(self, op: TrimBefore) -> None:
         """Delete the oldest entries of a log. The range deletions begin where the previous ones ended, because

@@ -110,6 +110,10 @@ ADVICE = {
         "The partition's data on this node cannot be read. It is fetched from the other replicas again; if there are "
         "too few of them, its log keeps growing. Stop this node and run 'raftmq verify' on its data directory."
     ),
+    "stored records are damaged": (
+        "Background verification cannot read a part of this replica. It is rebuilt once the other replicas are in "
+        "sync, if they are a majority without it; otherwise restore a backup. Check this node's disk."
+    ),
     "reading the log failed": (
         "Data that another replica needs cannot be read on this node. Stop this node and run 'raftmq verify' on its "
         "data directory."

@@ -41,7 +41,15 @@ def collect(observed: NodeParts) -> Readings:
     if observed.space is not None:
         readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
         readings.put(metrics.STORAGE_LEVEL, observed.space.level)
+    if observed.checkpointer is not None:
+        readings.put(metrics.STORAGE_MOVED, observed.checkpointer.mover.moved_bytes)
+        readings.put(metrics.STORAGE_LOG_IN_DATABASE, observed.checkpointer.log_file_bytes)
+        readings.put(metrics.STORAGE_GARBAGE, observed.checkpointer.garbage_bytes)
     if observed.node_core is not None:
+        scrubber = observed.node_core.scrubber
+        readings.put(metrics.STORAGE_VERIFIED, scrubber.verified_bytes)
+        readings.put(metrics.STORAGE_VERIFY_PASSES, scrubber.passes)
+        readings.put(metrics.STORAGE_DAMAGED, len(scrubber.damaged))
         _records(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
         _replicas(readings, observed.node_core, observed.counters)
         queue_metrics.collect(readings, observed.node_core, observed.counters.outcomes)

@@ -201,6 +201,16 @@ STORAGE_STALLS = _counter("storage_stalls_total", "Writes that RocksDB stalled b
 STORAGE_QUEUED_ROUNDS = _gauge("storage_queued_rounds", "Write batches waiting for the storage thread.")
 STORAGE_BUSY = _gauge("storage_busy_seconds", "Elapsed time of the write or sync in progress, or 0 if there is none.")
 STORAGE_SIZE = _gauge("storage_size_bytes", "Size of all files in the data directory.")
+STORAGE_MOVED = _counter("storage_moved_bytes_total", "Size of the log entries that were moved to segment files.")
+STORAGE_LOG_IN_DATABASE = _gauge(
+    "storage_database_log_bytes", "Size of RocksDB's files with log entries. It shrinks as they move to segment files."
+)
+STORAGE_GARBAGE = _gauge("storage_garbage_bytes", "Size of the deleted records that remain in RocksDB's blob files.")
+STORAGE_VERIFIED = _counter("storage_verified_bytes_total", "Size of the stored records verified in the background.")
+STORAGE_VERIFY_PASSES = _counter("storage_verify_passes_total", "Completed background verifications of the whole disk.")
+STORAGE_DAMAGED = _gauge(
+    "storage_damaged_replicas", "Replicas that failed background verification and cannot be rebuilt at present."
+)
 STORAGE_FREE = _gauge("storage_free_bytes", "Free space of the file system of the data directory.")
 STORAGE_CAPACITY = _gauge("storage_capacity_bytes", "Size of the file system of the data directory.")
 STORAGE_FLOOR = _gauge("storage_free_floor_bytes", "Free space below which the node accepts no records.")

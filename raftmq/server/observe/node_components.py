@@ -15,6 +15,7 @@ from raftmq.node.io_interfaces import DiskLevel, StoreIdentity
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.io_driver import Driver
 from raftmq.node.replica.resource_limits import SpaceWatch
+from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.node.wiring import NodeCore
@@ -42,6 +43,7 @@ class NodeParts:
     node_core: NodeCore | None = None
     driver: Driver | None = None
     space: SpaceWatch | None = None
+    checkpointer: Checkpointer | None = None
     transport: GrpcTransport | None = None
     peers: PeerServer | None = None
     amqp: AmqpFrontEnd | None = None

@@ -69,6 +69,7 @@ class Faults:
             node.speed.sync = self._cluster.plan.sync
             node.speed.read = DiskSpeed().read
             node.store.corrupt_next_read(None)
+            node.store.disk.files.fails_next_sync = False
             node.clock.set_rate(node.clock_rate)
             if node.is_halted:
                 # The log was unreadable. The error is transient, as with a bad cable, so a restart repairs it.
@@ -172,7 +173,10 @@ class Faults:
         node = self._victim(step)
         if node.process is None:
             return False
-        node.store.fail_next_sync()
+        if self._cluster.plan.segments is not None and step.picks[2] & 1:
+            node.store.disk.files.fails_next_sync = True
+        else:
+            node.store.fail_next_sync()
         return True
 
     def storage_failed(self, node: SimNode) -> None:
@@ -263,7 +267,7 @@ class Faults:
     def _rotten_log(self, step: Step) -> bool:
         """Make a synced entry permanently unreadable.
 
-        At the next start, the replica starts empty next to the damaged log.
+        Once the node finds it, at its next start or later, the replica starts empty next to the damaged log.
         """
         node = self._some_node(step.picks[0])
         if node.process is None or self._any_replica_suspect() or not node.rot(step.picks[1], step.picks[2]):

@@ -14,7 +14,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.messages import AppendReply, VoteReply
 from raftmq.core.raft.types import Role
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.io_interfaces import Frame
+from raftmq.node.io_interfaces import Frame, StorageError
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.sim.client_history import Operation, Oracle
 from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
@@ -155,7 +155,7 @@ class Checker:
         """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
         if process.core.recovery.trouble:
             return
-        if process.node.store.corrupted:
+        if process.node.has_read_damage:
             self._halted.add(replica)
             self.states["replicas halted over damage"] = len(self._halted)
             return
@@ -163,7 +163,8 @@ class Checker:
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
-        stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
+        with process.node.store.intact():
+            stored = list(process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
         start, last = replica.row.raft_start, replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
         chains, terms = self.histories.of(replica.id).before(replica)
@@ -190,8 +191,8 @@ class Checker:
         if index < replica.row.raft_start:
             return self.histories.of(replica.id).entry(index)
         try:
-            return replica.entry(index) or sight.process.node.store.peek(replica.generation, index)
-        except IndexError:
+            return replica.entry(index) or sight.process.node.peek(replica.generation, index)
+        except StorageError:
             where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 

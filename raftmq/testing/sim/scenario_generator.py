@@ -29,6 +29,7 @@ from raftmq.testing.sim.stub_clients import StubClientPlan
 from raftmq.testing.sim.transaction_scenario import TransactionPlan, draw_transactions
 from raftmq.testing.sim.workload import ProducerPlan
 from raftmq.testing.sim.world.network import NetworkConditions
+from raftmq.testing.sim.world.segment_mover import SegmentPlan, draw_segments
 
 KINDS = (
     "kill", "kill_many", "power", "power_many", "crash_loop", "pause", "pause_many", "isolate", "halves", "one_way",
@@ -121,6 +122,8 @@ class Plan:
     metadata_held_bytes: int = HELD_BYTES_MAX
     """How much of the metadata log is kept for a node that is behind."""
     pairs: PairPlan | None = None
+    segments: SegmentPlan | None = None
+    """Without it, the logs stay in the database."""
     processes: int = 1
     """The number of processes on each of the `nodes` hosts. Only scripted tests use more than one."""
     front_ends: bool = False
@@ -135,6 +138,8 @@ class Plan:
         truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(node_core)
+        if self.segments is not None:
+            self.segments.tune(node_core)
         if self.group is not None:
             self.group.tune(node_core)
         if self.transactions is not None:
@@ -198,6 +203,7 @@ def draw(seed: int) -> Plan:
     if nodes >= 3 and rng.random() < 0.07:
         _outlive(rng, plan)
     _add_rare_faults(plan, election)
+    plan.segments = draw_segments(Random(f"segments {seed}"))
     plan.group = draw_group(Random(f"group {seed}"), plan)
     rng = Random(f"queues {seed}")  # a separate random stream
     if rng.random() < queue_workload.SHARE and plan.group is None:

@@ -383,7 +383,8 @@ class Simulation:
                 if replica is not None:
                     history = self.cluster.checker.histories.of(replica.id)
                     start, last = replica.row.raft_start, replica.node.last_index
-                    stored = node.store.read_entries(replica.generation, start, last, 1 << 40)
+                    with node.store.intact():
+                        stored = node.logs.read_entries(replica.generation, start, last, 1 << 40)
                     removed = [history.entry(LogIndex(index)) for index in range(1, start)]
                     final.logs.setdefault(key, []).append(removed + stored)
                     final.starts[key] = replica.machine.log_start_offset

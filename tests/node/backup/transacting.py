@@ -271,7 +271,7 @@ class RestoredCluster:
                 continue
             machine = new_machine(row.kind)
             entries = old.logs[row.group].entries[: row.raft_start - 1]
-            entries += [store.peek(row.generation, LogIndex(at)) for at in range(row.raft_start, row.commit_index + 1)]
+            entries += store.read_entries(row.generation, row.raft_start, row.commit_index, 1 << 40)
             for entry in entries:
                 machine.apply(entry)
             match machine:

@@ -218,8 +218,8 @@ def edit_identity(path: Path, value: bytes | None) -> None:
 
 def test_another_format_is_refused(path: Path) -> None:
     RocksStore(path, node=NODE).close()
-    edit_identity(path, b"\0\2 something newer")
-    with pytest.raises(StorageRefused, match="has format 2, but this version reads 1"):
+    edit_identity(path, b"\0\3 something newer")
+    with pytest.raises(StorageRefused, match="has format 3, but this version reads 1 and 2"):
         RocksStore(path, node=NODE)
 
 

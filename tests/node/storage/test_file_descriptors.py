@@ -11,7 +11,15 @@ import pytest
 
 from raftmq.common.ids import LogIndex
 from raftmq.node.storage import file_descriptors
-from raftmq.node.storage.file_descriptors import BESIDE, CLIENTS_MIN, ITSELF, for_clients, for_peers, for_store
+from raftmq.node.storage.file_descriptors import (
+    BESIDE,
+    CLIENTS_MIN,
+    ITSELF,
+    for_clients,
+    for_peers,
+    for_segments,
+    for_store,
+)
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
@@ -25,7 +33,7 @@ FILES = 150
 def test_the_shares_are_no_more_than_there_is(limit: int, peers: int) -> None:
     clients = for_clients(limit, peers)
     assert clients >= CLIENTS_MIN
-    assert clients + for_store(limit) + BESIDE + ITSELF + for_peers(peers) <= limit
+    assert clients + for_store(limit) + for_segments(limit) + BESIDE + ITSELF + for_peers(peers) <= limit
     assert clients > limit // 2 or limit < 1_024
 
 

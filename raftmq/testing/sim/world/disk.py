@@ -31,7 +31,6 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.world.event_loop import Handle
 from raftmq.testing.sim.world.process import between
 
@@ -66,7 +65,7 @@ class SimDriver:
 
     def __init__(self, process: NodeProcess, rng: Random) -> None:
         self._process = process
-        self._store = process.node.store
+        self._store = process.node.logs
         self._speed = process.node.speed
         self._rng = rng
         self.trap: Callable[[str], bool] = lambda moment: False
@@ -267,7 +266,7 @@ class DurableState:
                 case TruncateFrom(generation, index, _):
                     self.last[generation] = min(self.last.get(generation, LogIndex(0)), LogIndex(index - 1))
 
-    def reread(self, store: MemoryStore) -> None:
+    def reread(self, store: Store) -> None:
         """Reset the record to the contents that a process found when it opened the disk."""
         self.rows = {row.group: row for row in store.replicas()}
         self.last = {}

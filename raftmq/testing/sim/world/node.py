@@ -7,15 +7,17 @@ in-memory store. It forms its cluster through the real ``Identify`` exchange.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common import grpc_status
 from raftmq.common.auth.principals import ANONYMOUS
-from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
+from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.nodes import was_removed
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.errors import NotReady, Unavailable
 from raftmq.internal.v1 import peer_pb2, transactions_pb2
@@ -24,12 +26,13 @@ from raftmq.node.broker.dispatch.streaming_rpc import Send
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.controller.cluster_bootstrap import empty_answer, join, known_formation
 from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_history, regain
-from raftmq.node.io_interfaces import Channel, PeerInfo, StorageError
+from raftmq.node.io_interfaces import Channel, PeerInfo, ReplicaRow, StorageError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.stored_metadata import may_rebuild
 from raftmq.node.storage.memory_store import Disk, MemoryStore
+from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import FrontEnd
@@ -37,6 +40,7 @@ from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
 from raftmq.testing.sim.world.network import Stream
 from raftmq.testing.sim.world.peer_connections import Links
 from raftmq.testing.sim.world.process import Process, SimClock
+from raftmq.testing.sim.world.segment_mover import SimMover
 from raftmq.testing.sim.world.sockets import SimSocket
 
 if TYPE_CHECKING:
@@ -112,6 +116,9 @@ class SimNode:
         """How fast the clock runs without a fault, in thousandths."""
         self.speed = DiskSpeed()
         self.store = MemoryStore(node=config.node_id, store_id=store_id)
+        """The database, which also injects the disk's faults."""
+        self.logs = SegmentedStore(self.store, self.store.disk.files)
+        """The database and the segment files together, as the last process opened them."""
         self.durable = DurableState()
         self.process: NodeProcess | None = None
         self.disks = 1
@@ -122,6 +129,8 @@ class SimNode:
         """Whether the disk was rolled back to an older copy, and the node has not detected that yet."""
         self._has_started_since = True
         """Whether the node has started since its disk last lost data."""
+        self._may_be_damaged = False
+        """Whether a log may have damage that the node has not found yet."""
         self._held: set[GroupId] = set()
         """The groups that had replicas on the disk when it lost data."""
         self.processes: list[NodeProcess] = []
@@ -134,7 +143,10 @@ class SimNode:
         if self.processes:
             self.store = self.store.reopen()
         self._has_started_since = True
-        self.durable.reread(self.store)
+        segments = self._cluster.plan.segments
+        self.logs = SegmentedStore(self.store, self.store.disk.files, None if segments is None else segments.sizes)
+        with self.store.intact():
+            self.durable.reread(self.logs)
         self.process = NodeProcess(self, self._cluster, Random(self._rng.getrandbits(64)))
         self.processes.append(self.process)
         self.process.start()
@@ -189,16 +201,28 @@ class SimNode:
             return False
         row = rows[replica % len(rows)]
         index = row.raft_start + entry % (self.durable.last[row.generation] - row.raft_start + 1)
+        if self.store.has_failed:
+            return False
+        content, segments = self.peek(row.generation, LogIndex(index)).row, self.logs.catalog.get(row.generation)
         self._lose((row.group,))
         self.store.kill()
-        self.store.damage(row.generation, LogIndex(index))
+        if segments and index < segments[-1].next_index:
+            self.store.disk.files.damage(f"{row.generation}-", content, entry)
+        else:
+            self.store.damage(row.generation, LogIndex(index))
         return True
+
+    def peek(self, generation: Generation, index: LogIndex) -> LogEntry:
+        """Return the entry at `index` as it was written, bypassing all injected faults. Raises StorageError."""
+        with self.store.intact():
+            return self.logs.read_entries(generation, index, index, 0)[0]
 
     def _lose(self, groups: Iterable[GroupId], *, silently: bool = False) -> None:
         """Kill the process, and record that the disk loses data of the Raft groups `groups`."""
         self._held.update(groups)
         self.kill(silently=silently)
         self._has_started_since = False
+        self._may_be_damaged = True
         self.losses += 1
 
     @property
@@ -222,9 +246,26 @@ class SimNode:
         rows, node_core = self.durable.rows, self.node_core
         if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
             return True
+        if self._may_be_damaged and self.process is not None and not self.store.has_failed:
+            self._may_be_damaged = not all(map(self._is_readable, self.store.replicas()))
+        if self._may_be_damaged:
+            return True
         # A replica that has just become suspect may not have written that yet, and the disk may hang.
         running = {} if node_core is None else node_core.replicas.groups
         return any(group in running and running[group].row.suspect for group in self._held)
+
+    def _is_readable(self, row: ReplicaRow) -> bool:
+        try:
+            with self.store.intact(with_damage=True):
+                deque(self.logs.scan_headers(row.generation, row.raft_start), maxlen=0)
+        except StorageError:
+            return False
+        return True
+
+    @property
+    def has_read_damage(self) -> bool:
+        """Whether a read on this disk has met an injected fault."""
+        return bool(self.store.corrupted or self.store.disk.files.failed_reads)
 
     @property
     def is_halted(self) -> bool:
@@ -302,7 +343,7 @@ class NodeProcess(Process):
             self.loop.failures.append(error)
 
     async def _main(self) -> None:
-        config, store = self.node.config, self.node.store
+        config, store = self.node.config, self.node.logs
         formation = self._seed
         if formation is None:
             formation = await join(config, self._me, store, self.identify, self._waits)
@@ -332,6 +373,8 @@ class NodeProcess(Process):
         self._cluster.booted(self)
         node_core.start()
         self.driver.start(node_core.replicas)
+        if (segments := self._cluster.plan.segments) is not None:
+            SimMover(self, segments, Random(f"mover of {self.name} {store.identity}"), self._cluster.checker.states)
         if self._cluster.plan.front_ends:
             await asyncio.gather(node_core.upkeep(), self._serve_front_ends(node_core, links))
         else:

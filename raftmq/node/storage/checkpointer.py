@@ -1,0 +1,207 @@
+"""The thread that empties the database into segment files, and returns the space of removed entries.
+
+A *checkpoint* moves every long tail to its segment file, and then flushes RocksDB's memtable of payloads. The flush
+finds those payloads deleted and drops them. So a record is written twice, to the write-ahead log and to its segment,
+however much the disk already holds.
+
+Entries that did reach RocksDB's files keep their space until a compaction. That concerns data from before cluster
+version 14, and a node whose checkpoints fell behind. This thread starts such compactions too.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import structlog
+
+from raftmq.node.io_interfaces import StorageExhausted, StorageStalled
+from raftmq.node.storage.disk_store import DiskStore
+from raftmq.node.storage.keys import Family
+from raftmq.node.storage.segments.mover import Mover, Step
+
+MIB = 1 << 20
+CHECK_EVERY_S = 1.0
+PASSES_MAX = 4
+"""A checkpoint also moves what arrived during its previous pass, until little is left or it has made so many passes."""
+LITTLE_BYTES = MIB
+"""Less than this is worth neither another pass nor a flush."""
+UNEXPLAINED_BYTES = 64 * MIB
+"""RocksDB's files may hold this much of the logs, beyond the short tails, before a compaction is worthwhile."""
+RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR = 20.0, 10
+"""A compaction is followed by this pause, or by so many times its own duration if that is longer."""
+MIGRATION_STEP_BYTES, MIGRATION_STEPS = 256 * MIB, 20
+"""A migration returns the space of the old copies after so many bytes or, if the database is large, in so many steps.
+This is the spare space that it needs."""
+
+_log = structlog.get_logger(__name__)
+
+
+class Checkpointer:
+    """Runs a checkpoint of one store whenever entries of `interval_bytes` have been written.
+
+    `may_use_segments` returns whether the cluster version allows segment files. `spare_bytes` returns how much more of
+    the disk may be used before the node rejects records. Both are called on this thread, and so is `failed`, if the
+    node must stop.
+    """
+
+    def __init__(
+        self,
+        store: DiskStore,
+        interval_bytes: int,
+        *,
+        may_use_segments: Callable[[], bool],
+        spare_bytes: Callable[[], int],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._store, self._database, self._pending = store, store.database, store.pending
+        self._may_use_segments, self._spare_bytes, self._failed = may_use_segments, spare_bytes, failed
+        self.mover = Mover(store)
+        self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
+        self._pending.checkpoint_at = self._interval
+        self._flushed_at = 0
+        self._working = threading.Lock()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="raftmq-checkpoints", daemon=True)
+        self._is_due = False
+        """Whether a checkpoint is due regardless of how much was written."""
+        self._reclaim_at = 0.0
+        self._problem = ""
+        self.log_file_bytes = self.garbage_bytes = 0
+        """The database's properties of these names, as last measured."""
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop after the current step, and wait for that. This is idempotent."""
+        self._stopping.set()
+        self._store.checkpoint_due.set()
+        self._thread.join()
+
+    def give_back(self) -> None:
+        """Run ``RocksStore.give_back``, without letting it write long tails to RocksDB's files."""
+        with self._after_moving():
+            self._database.give_back()
+
+    def reclaim(self, spare: int) -> None:
+        """Run ``RocksStore.reclaim``, without letting it write long tails to RocksDB's files."""
+        with self._after_moving():
+            self._database.reclaim(spare)
+
+    @contextmanager
+    def _after_moving(self) -> Iterator[None]:
+        if self._working.acquire(timeout=CHECK_EVERY_S):  # Otherwise a checkpoint is already moving them.
+            try:
+                with self._postponing():
+                    self._move_tails()
+            finally:
+                self._working.release()
+        yield
+
+    def _run(self) -> None:
+        try:
+            if self._has_unexplained_bytes():  # An earlier process may have been killed while it migrated.
+                self.mover.examine_all()
+                self._is_due = self._pending.has_removed = True
+            while not self._stopping.is_set():
+                self.work()
+                self._measure()
+                self._store.checkpoint_due.wait(CHECK_EVERY_S)
+                self._store.checkpoint_due.clear()
+        except Exception as error:  # noqa: BLE001  after any error, the state of the disk is unknown
+            self._failed(error)
+
+    def work(self) -> None:
+        """Do what is due now. Raises StorageError or StorageExhausted if the node must stop."""
+        with self._working:
+            with self._postponing():
+                self._remove_garbage()
+            with self._postponing():
+                if not self._database.has_segments and self._may_use_segments():
+                    self.mover.enable()
+                    self._is_due = True
+                if self._is_due or self._pending.written_bytes >= self._pending.checkpoint_at:
+                    self._checkpoint()
+            with self._postponing():
+                if self._pending.has_removed and time.monotonic() >= self._reclaim_at and not self._stopping.is_set():
+                    self._reclaim()
+
+    @contextmanager
+    def _postponing(self) -> Iterator[None]:
+        """Suppress the errors after which the work can be tried again later, and log each new one."""
+        try:
+            yield
+        except (StorageStalled, StorageExhausted) as error:
+            self._database.check()
+            if self._problem != (problem := type(error).__name__):
+                _log.info("disk maintenance is postponed", reason=str(error))
+            self._problem = problem
+
+    def _checkpoint(self) -> None:
+        pending = self._pending
+        self._is_due, pending.checkpoint_at = True, math.inf  # If it is postponed, the timer retries it.
+        if self._database.has_segments:
+            for _ in range(PASSES_MAX):
+                if self._move_tails() < LITTLE_BYTES:
+                    break
+            if pending.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
+                self._flushed_at = pending.written_bytes
+                self._database.flush([Family.PAYLOAD])
+        self._is_due, self._problem, pending.checkpoint_at = False, "", pending.written_bytes + self._interval
+
+    def _move_tails(self) -> int:
+        """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
+        mover, pending = self.mover, self._pending
+        moved_before = reclaimed = mover.moved_bytes
+        written_before, began = pending.written_bytes, time.monotonic()
+        for step in mover.move_tails():
+            if self._stopping.is_set():
+                break
+            if step is Step.READ and self._spare_bytes() < self._store.sizes.move_bytes_max:
+                raise StorageStalled("the disk is too full to move records to segment files")
+            if step is not Step.MOVED:
+                continue
+            self._remove_garbage()
+            # Far more than has arrived lately is being moved: this is a migration, and it takes half of the time.
+            if mover.moved_bytes - moved_before > 2 * (pending.written_bytes - written_before + self._interval):
+                self._stopping.wait(min(time.monotonic() - began, CHECK_EVERY_S))
+                step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS)
+                if mover.moved_bytes - reclaimed >= min(step_bytes, self._spare_bytes()):
+                    reclaimed = mover.moved_bytes
+                    self._reclaim()
+                    self._measure()
+                    _log.info("moving records to segment files", left_bytes=self.log_file_bytes)
+            began = time.monotonic()
+        return mover.moved_bytes - moved_before
+
+    def _remove_garbage(self) -> None:
+        for _ in self.mover.remove_garbage():
+            if self._stopping.is_set():
+                break
+
+    def _measure(self) -> None:
+        self.log_file_bytes, self.garbage_bytes = self._database.log_file_bytes, self._database.garbage_bytes
+
+    def _has_unexplained_bytes(self) -> bool:
+        self._measure()
+        short_tails = self._database.replica_count * self._store.sizes.move_bytes_min
+        return self.log_file_bytes > UNEXPLAINED_BYTES + 2 * short_tails
+
+    def _reclaim(self) -> None:
+        began = time.monotonic()
+        self._reclaim_at = began + RECLAIM_PAUSE_S
+        with self._store.write_lock:
+            self._pending.has_removed = False
+        try:
+            if self._has_unexplained_bytes():
+                self._database.compact_logs(max(0, self._spare_bytes()) // 2)
+            self._database.compact_dropped()
+        except StorageExhausted:
+            self._pending.has_removed = True
+            raise
+        ended = time.monotonic()
+        self._reclaim_at = ended + max(RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR * (ended - began))

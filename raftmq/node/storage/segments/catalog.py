@@ -1,0 +1,146 @@
+"""Lists the segment files of each log. The list is in the database, so it changes atomically with everything else.
+
+The catalog alone says what a log holds. A file that it does not list is garbage, and so are the bytes of a file after
+the listed length and the entries outside the listed range. So no file needs to be repaired after a crash.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+import threading
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import pairwise
+from operator import attrgetter
+from typing import NamedTuple, Protocol
+
+from raftmq.common.ids import Generation
+from raftmq.core.records.log_entry import crc32c
+from raftmq.node.io_interfaces import LogRowKind, PutState, StorageError, TrimPoint, TruncateFrom
+
+_FORMAT = 1
+_ROW = struct.Struct(">BQQQQQQIII?")
+_CRC = struct.Struct(">I")
+_NAME = re.compile(r"([0-9]+)-([0-9a-f]{16})\.seg")
+_first_index, _next_index = attrgetter("first_index"), attrgetter("next_index")
+
+
+class Segment(NamedTuple):
+    """One segment file, and the entries in it that belong to its log."""
+
+    number: int
+    """Identifies the file. No number is used twice on a disk, so a name never means two files."""
+    first_index: int
+    next_index: int
+    first_offset: int
+    next_offset: int
+    last_wall_ms: int
+    """No entry is newer. After a truncation, this may be the time of a removed entry."""
+    length: int
+    blocks: int
+    index_crc: int
+    is_sealed: bool
+    """Whether the file is complete, and never changes again. Only a log's last segment is ever extended."""
+
+
+Segments = tuple[Segment, ...]
+"""The segments of one log, oldest first. Each begins where the previous one ends."""
+
+
+def file_name(generation: Generation, number: int) -> str:
+    return f"{generation}-{number:016x}.seg"
+
+
+def put_row(generation: Generation, segment: Segment) -> PutState:
+    body = _ROW.pack(_FORMAT, *segment)
+    return PutState(generation, LogRowKind.SEGMENT, segment.number.to_bytes(8), body + _CRC.pack(crc32c(body)))
+
+
+def delete_row(generation: Generation, segment: Segment) -> PutState:
+    return PutState(generation, LogRowKind.SEGMENT, segment.number.to_bytes(8), None)
+
+
+def decode_row(value: bytes) -> Segment:
+    """Raises StorageError."""
+    body = value[: -_CRC.size]
+    if len(body) != _ROW.size or crc32c(body) != int.from_bytes(value[-_CRC.size :]) or body[0] != _FORMAT:
+        raise StorageError("a row of the catalog of segment files is corrupt")
+    return Segment._make(_ROW.unpack(body)[1:])
+
+
+class Change(NamedTuple):
+    """A log's segments after some entries were removed, the one among them that changed, and those that are gone."""
+
+    kept: Segments
+    changed: Segments
+    removed: Segments
+
+
+def trimmed(segments: Segments, start: TrimPoint) -> Change:
+    """Remove the entries before `start`."""
+    at = bisect_right(segments, start.index, key=_next_index)
+    kept, removed = segments[at:], segments[:at]
+    if not kept or kept[0].first_index >= start.index:
+        return Change(kept, (), removed)
+    first = kept[0]._replace(first_index=start.index, first_offset=start.offset)
+    return Change((first, *kept[1:]), (first,), removed)
+
+
+def truncated(segments: Segments, op: TruncateFrom) -> Change:
+    """Remove the entries from ``op.index`` on. A file that holds some of them is sealed, because the entries that
+    replace them cannot follow them in the same file."""
+    at = bisect_left(segments, op.index, key=_first_index)
+    kept, removed = segments[:at], segments[at:]
+    if not kept or kept[-1].next_index <= op.index:
+        return Change(kept, (), removed)
+    last = kept[-1]._replace(next_index=op.index, next_offset=op.offset, is_sealed=True)
+    return Change((*kept[:-1], last), (last,), removed)
+
+
+class CatalogRows(Protocol):
+    def state(self, generation: Generation, kind: LogRowKind) -> Iterator[tuple[bytes, bytes]]: ...
+
+
+class Catalog:
+    """The segments of the logs on one disk. Each log's list is read when it is first needed.
+
+    A writer holds `lock` from before it changes the rows until it has updated `logs`. A reader that gets the same list
+    before and after a read of the database therefore knows that the two agree.
+    """
+
+    def __init__(self, rows: CatalogRows) -> None:
+        self._rows = rows
+        self.lock = threading.RLock()
+        self.logs: dict[Generation, Segments] = {}
+
+    def get(self, generation: Generation) -> Segments:
+        """Raises StorageError."""
+        with self.lock:
+            if (segments := self.logs.get(generation)) is None:
+                segments = self.logs[generation] = self._read(generation)
+            return segments
+
+    def unlisted(self, names: Iterable[str]) -> list[str]:
+        """Return the segment files among `names` that no log holds. A log whose list is damaged keeps all its files."""
+        found: dict[Generation, set[int]] = {}
+        for name in filter(None, map(_NAME.fullmatch, names)):
+            found.setdefault(Generation(int(name[1])), set()).add(int(name[2], 16))
+        unlisted = []
+        for generation, numbers in found.items():
+            with suppress(StorageError):
+                numbers.difference_update([segment.number for segment in self.get(generation)])
+                unlisted += [file_name(generation, number) for number in numbers]
+        return unlisted
+
+    def _read(self, generation: Generation) -> Segments:
+        rows = self._rows.state(generation, LogRowKind.SEGMENT)
+        segments = tuple(sorted((decode_row(value) for _, value in rows), key=_first_index))
+        for before, after in pairwise(segments):
+            if (before.next_index, before.next_offset) != (after.first_index, after.first_offset):
+                raise StorageError(
+                    f"no segment file holds entry {before.next_index} of a replica's log (storage generation "
+                    f"{generation})"
+                )
+        return segments

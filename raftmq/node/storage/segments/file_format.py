@@ -1,0 +1,112 @@
+"""Encodes and decodes segment files. This does no I/O, and the README of ``storage`` specifies the format.
+
+Every decoder raises CorruptEntry, and nothing else, on bytes that it did not write.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from raftmq.core.records.log_entry import ROW_BYTES, ROW_POSITION, CorruptEntry, LogEntry, crc32c
+
+MAGIC = b"RMQS"
+FORMAT = 1
+
+_BLOCK = struct.Struct(">IIIIQQQ")
+_TRAILER = struct.Struct(">4sHI")
+_CRC = struct.Struct(">I")
+
+
+class Block(NamedTuple):
+    """An index record. It locates the rows of some consecutive entries, which their payloads follow."""
+
+    position: int
+    rows_bytes: int
+    payload_bytes: int
+    rows_crc: int
+    next_index: int
+    next_offset: int
+    last_wall_ms: int
+
+
+class StoredEntry(NamedTuple):
+    """An entry's row, and where its payload is in the file."""
+
+    log_index: int
+    next_offset: int
+    records: int
+    row: bytes
+    payload_at: int
+    payload_bytes: int
+
+
+class Append(NamedTuple):
+    """The bytes to add to a segment file, and the index with which the file then ends."""
+
+    content: bytes
+    blocks: int
+    index_crc: int
+
+
+def index_bytes(blocks: int) -> int:
+    """Return the size of an index of that many blocks, with its trailer."""
+    return blocks * _BLOCK.size + _TRAILER.size + _CRC.size
+
+
+def encode_append(
+    earlier: Sequence[Block], length: int, entries: Sequence[LogEntry], *, block_bytes: int, page_bytes: int
+) -> Append:
+    """Encode `entries` for a file of `length` bytes that holds the blocks `earlier`.
+
+    The file then ends at a multiple of `page_bytes`, so that a torn write of the next append cannot touch this one.
+    """
+    blocks, parts, position = list(earlier), list[bytes](), length
+    for group in _grouped(entries, block_bytes):
+        rows, payloads, last = b"".join([each.row for each in group]), [each.payload for each in group], group[-1]
+        size = sum(map(len, payloads))
+        blocks.append(Block(position, len(rows), size, crc32c(rows), last.index + 1, last.next_offset, last.wall_ms))
+        parts += (rows, *payloads)
+        position += len(rows) + size
+    index = b"".join([*(_BLOCK.pack(*block) for block in blocks), _TRAILER.pack(MAGIC, FORMAT, len(blocks))])
+    crc = crc32c(index)
+    parts += (bytes(-(position + index_bytes(len(blocks))) % page_bytes), index, _CRC.pack(crc))
+    return Append(b"".join(parts), len(blocks), crc)
+
+
+def _grouped(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence[LogEntry]]:
+    """Split `entries` into runs of at most `block_bytes`. A larger entry is a run of its own."""
+    first = size = 0
+    for at, entry in enumerate(entries):
+        size += entry.size
+        if size > block_bytes and at > first:
+            yield entries[first:at]
+            first, size = at, entry.size
+    yield entries[first:]
+
+
+def decode_index(content: bytes, expected_crc: int) -> list[Block]:
+    """Decode the end of a segment file. `expected_crc` is from the catalog, and exposes the file of another log."""
+    body = content[: -_CRC.size]
+    if len(content) < index_bytes(1) or not crc32c(body) == int.from_bytes(content[-_CRC.size :]) == expected_crc:
+        raise CorruptEntry("its index fails its checksum")
+    magic, version, blocks = _TRAILER.unpack(body[-_TRAILER.size :])
+    if (magic, version, index_bytes(blocks)) != (MAGIC, FORMAT, len(content)):
+        raise CorruptEntry(f"its index has the unknown format {magic!r} {version}")
+    return list(map(Block._make, _BLOCK.iter_unpack(body[: -_TRAILER.size])))
+
+
+def split_rows(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEntry]:
+    """Yield the entries of `block` from `first_index` on, given its `rows`."""
+    if len(rows) != block.rows_bytes or crc32c(rows) != block.rows_crc:
+        raise CorruptEntry(f"the block at byte {block.position} fails its checksum")
+    at, payload_at = 0, block.position + len(rows)
+    while at < len(rows):
+        if len(rows) - at < ROW_BYTES:
+            raise CorruptEntry(f"the block at byte {block.position} ends in the middle of an entry")
+        index, offset, records, inline_bytes, payload_bytes = ROW_POSITION.unpack_from(rows, at)
+        begin, at = at, at + ROW_BYTES + inline_bytes
+        if index >= first_index:
+            yield StoredEntry(index, offset + records, records, rows[begin:at], payload_at, payload_bytes)
+        payload_at += payload_bytes

@@ -1,0 +1,116 @@
+"""Reads logs whose older entries are in segment files and whose newer ones, the *tail*, are in the database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Protocol, TypeVar
+
+from raftmq.common.ids import Generation, LogIndex, Offset
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import BatchRow, RowKind, StorageError, StoreReader
+from raftmq.node.storage.integrity_checks import checked
+from raftmq.node.storage.segments.catalog import Catalog, Segments
+from raftmq.node.storage.segments.files import Files
+from raftmq.node.storage.segments.reader import SegmentReader
+from raftmq.node.storage.segments.sizes import SegmentSizes
+
+T = TypeVar("T")
+
+
+class TailReader(StoreReader, Protocol):
+    """The database, whose logs are only the tails."""
+
+    def check(self) -> None:
+        """Raise StorageError or StorageExhausted if the database is closed or has failed."""
+
+
+class SegmentedLogs:
+    """Implements ``io_interfaces.StoreReader`` on a database and a directory of segment files.
+
+    Entries move from the tail to the segments during reads. So a read is repeated if the log's segments have changed
+    under it. Reads are short, and such changes are rare.
+    """
+
+    def __init__(self, tails: TailReader, files: Files, sizes: SegmentSizes | None = None) -> None:
+        self._tails = tails
+        self.sizes = sizes or SegmentSizes()
+        self.catalog = Catalog(tails)
+        self.reader = SegmentReader(files, self.sizes.block_bytes)
+
+    def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
+        with self.catalog.lock:
+            segments = self.catalog.get(generation)
+            tail = self._tails.scan_headers(generation, max(first, _tail_start(segments)))
+        if first >= _tail_start(segments):
+            return tail
+        return checked(generation, first, chain(self.reader.headers(generation, segments, first), tail))
+
+    def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
+        def read(segments: Segments) -> list[LogEntry]:
+            tail_start = _tail_start(segments)
+            if first >= tail_start or first > last:
+                return self._tails.read_entries(generation, first, last, max_bytes)
+            found = self.reader.entries(generation, segments, first, last, max_bytes)
+            left = max_bytes - sum(entry.size for entry in found)
+            if found[-1].index + 1 == tail_start <= last and left > 0:
+                more = self._tails.read_entries(generation, tail_start, last, left)
+                found += more if more[0].size <= left else []
+            return list(checked(generation, first, found))
+
+        return self._consistently(generation, read)
+
+    def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
+        def read(segments: Segments) -> list[BatchRow]:
+            if not segments or offset >= min(end, tail_start := Offset(segments[-1].next_offset)):
+                return self._tails.read_batches(generation, offset, end, max_bytes)
+            found = self.reader.batches(generation, segments, offset, end, max_bytes)
+            left = max_bytes - sum(map(_size, found))
+            if found and found[-1].next_offset == tail_start and left > 0:
+                more = self._tails.read_batches(generation, tail_start, end, left)
+                found += more if more and _size(more[0]) <= left else []
+            return found
+
+        return self._consistently(generation, read)
+
+    def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
+        def read(segments: Segments) -> Offset | None:
+            found = self.reader.offset_at(generation, segments, wall_ms)
+            return self._tails.offset_at(generation, wall_ms) if found is None else found
+
+        return self._consistently(generation, read)
+
+    def _consistently(self, generation: Generation, read: Callable[[Segments], T]) -> T:
+        self._tails.check()
+        while True:
+            segments = self.catalog.get(generation)
+            try:
+                found = read(segments)
+            except StorageError:
+                if self.catalog.get(generation) is segments:
+                    raise
+            else:
+                if self.catalog.get(generation) is segments:
+                    return found
+
+    def state(
+        self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return self._tails.state(generation, kind, begin, end)
+
+    def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._tails.state_values(generation, kind, keys)
+
+    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._tails.held(generation, begin, end)
+
+    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._tails.held_values(generation, keys)
+
+
+def _tail_start(segments: Segments) -> LogIndex:
+    return LogIndex(segments[-1].next_index if segments else 0)
+
+
+def _size(batch: BatchRow) -> int:
+    return len(batch.header) + len(batch.payload)

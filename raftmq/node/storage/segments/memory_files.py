@@ -1,0 +1,153 @@
+"""A simulated directory of segment files, which loses whatever POSIX allows a real one to lose."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from random import Random
+
+from raftmq.node.storage.segments.files import FileWriter, OpenFile
+
+
+def _error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+@dataclass(slots=True)
+class _File:
+    content: bytes = b""
+    """What a read returns."""
+    durable: bytes = b""
+    """What the disk holds for certain."""
+    clean: int = 0
+    """The kernel believes that this much of `content` is on the disk, and a sync skips it."""
+    damage: dict[int, int] = field(default_factory=dict)
+    """Bits that read as flipped, by position."""
+
+
+class MemoryFiles:
+    """Implements ``files.Files`` in memory, with fault injection. It outlives a simulated process."""
+
+    def __init__(self, seed: int, sector_bytes: int = 16) -> None:
+        self._rng = Random(seed)
+        self._sector_bytes = sector_bytes
+        self._files: dict[str, _File] = {}
+        self._durable_names: dict[str, _File] = {}
+        self._removed: dict[str, _File] = {}
+        """Kept only for `is_intact`."""
+        self.is_full = False
+        """While this is true, a write stores a part of its bytes and fails."""
+        self.fails_next_sync = False
+        self.is_intact = False
+        """While this is true, reads see neither flipped bits nor removals. Observers use it."""
+        self.failed_reads = 0
+        """The number of reads that met flipped bits or a missing file."""
+
+    def copy(self) -> MemoryFiles:
+        """Return what a copy of the disk would hold now."""
+        other = MemoryFiles(self._rng.getrandbits(64), self._sector_bytes)
+        other._files = {name: replace(file, damage=file.damage.copy()) for name, file in self._files.items()}
+        other._durable_names, other._removed = other._files.copy(), self._removed.copy()
+        return other
+
+    # -- faults ----------------------------------------------------------------------------------------------------
+
+    def crash(self) -> None:
+        """Cut the power. Each unsynced creation, removal, change of size and sector survives or not, in any mixture."""
+        survivors = {}
+        for name in sorted(self._files.keys() | self._durable_names.keys()):
+            file = self._rng.choice((self._files, self._durable_names)).get(name)
+            if file is not None:
+                file.content = file.durable = self._torn(file)
+                file.clean = len(file.content)
+                survivors[name] = file
+        self._files, self._durable_names = survivors, survivors.copy()
+
+    def _torn(self, file: _File) -> bytes:
+        new, old, step = file.content, file.durable, self._sector_bytes
+        if new == old:
+            return old
+        length = self._rng.randint(*sorted((len(old), len(new))))
+        sectors = []
+        for at in range(0, length, step):
+            before, after = (each[at : at + step].ljust(step, b"\0") for each in (old, new))
+            sectors.append(before if before == after else self._rng.choice((before, after, self._rng.randbytes(step))))
+        return b"".join(sectors)[:length]
+
+    def damage(self, prefix: str, content: bytes, bit: int) -> bool:
+        """Permanently flip a bit of `content` in the files whose names begin with `prefix`. Return whether any of them
+        holds it."""
+        found = [file for name, file in self._files.items() if name.startswith(prefix) and content in file.content]
+        for file in found:
+            file.damage[file.content.index(content) + bit // 8 % len(content)] = 1 << bit % 8
+        return bool(found)
+
+    # -- files.Files -----------------------------------------------------------------------------------------------
+
+    def names(self) -> list[str]:
+        return sorted(self._files)
+
+    def size(self, name: str) -> int:
+        return len(self._files[name].content)
+
+    def open(self, name: str) -> OpenFile:
+        file = self._files.get(name) or (self._removed.get(name) if self.is_intact else None)
+        if file is None:
+            self.failed_reads += 1
+            raise _error(errno.ENOENT)
+        return _Handle(self, file)
+
+    @contextmanager
+    def append(self, name: str, length: int) -> Iterator[FileWriter]:
+        if (name in self._files) != bool(length):
+            raise _error(errno.ENOENT if length else errno.EEXIST)
+        file = self._files.setdefault(name, _File())
+        file.content, file.clean = file.content[:length], min(file.clean, length)
+        file.damage = {at: bits for at, bits in file.damage.items() if at < length}
+        yield _Handle(self, file)
+
+    def sync_names(self) -> None:
+        self._check_sync()
+        self._durable_names = self._files.copy()
+
+    def remove(self, name: str) -> None:
+        if (file := self._files.pop(name, None)) is not None:
+            self._removed[name] = file
+
+    def _check_sync(self) -> None:
+        if self.fails_next_sync:
+            self.fails_next_sync = False
+            raise _error(errno.EIO)
+
+
+class _Handle:
+    def __init__(self, directory: MemoryFiles, file: _File) -> None:
+        self._directory = directory
+        self._file = file
+
+    def read(self, position: int, size: int) -> bytes:
+        content = self._file.content[position : position + size]
+        damage = [(at - position, bits) for at, bits in self._file.damage.items() if 0 <= at - position < len(content)]
+        if not damage or self._directory.is_intact:
+            return content
+        self._directory.failed_reads += 1
+        damaged = bytearray(content)
+        for at, bits in damage:
+            damaged[at] ^= bits
+        return bytes(damaged)
+
+    def write(self, content: bytes) -> None:
+        if self._directory.is_full:
+            self._file.content += content[: len(content) // 2]
+            raise _error(errno.ENOSPC)
+        self._file.content += content
+
+    def sync(self) -> None:
+        """Like Linux, mark the pages as clean even if writing them fails. A later sync then succeeds without them."""
+        file = self._file
+        clean, file.clean = file.clean, len(file.content)
+        self._directory._check_sync()
+        file.durable = file.durable[:clean].ljust(clean, b"\0") + file.content[clean:]

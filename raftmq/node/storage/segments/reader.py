@@ -1,0 +1,181 @@
+"""Reads log entries from segment files, on any thread. Every read returns verified data or raises StorageError."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from raftmq.common.ids import Generation, Offset
+from raftmq.core.records.log_entry import ROW_BYTES, CorruptEntry, LogEntry, decode
+from raftmq.node.io_interfaces import BatchRow, StorageError, StorageExhausted
+from raftmq.node.storage import file_descriptors
+from raftmq.node.storage.resource_exhaustion import storage_error
+from raftmq.node.storage.segments.catalog import Segment, Segments, file_name
+from raftmq.node.storage.segments.file_format import Block, StoredEntry, decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.files import Files, OpenFile
+
+_Reaches = Callable[[Segment | Block], bool]
+"""Whether a segment or block ends late enough to matter to a read. Once true along a log, it stays true."""
+
+
+class _Opened(NamedTuple):
+    length: int
+    file: OpenFile
+    blocks: list[Block]
+
+
+class _Window:
+    """Reads one segment file in ascending order. It reads `ahead` bytes at once, because a thread may wait milliseconds
+    for the GIL after each system call."""
+
+    def __init__(self, name: str, opened: _Opened, ahead: int) -> None:
+        self.name = name
+        self._opened = opened
+        self._ahead = ahead
+        self._buffer, self._at = b"", 0
+
+    def read(self, position: int, size: int) -> bytes:
+        begin = position - self._at
+        if size and not 0 <= begin <= len(self._buffer) - size:
+            ahead = min(self._ahead, self._opened.length - position)
+            self._buffer, self._at, begin = self._opened.file.read(position, max(size, ahead)), position, 0
+        return self._buffer[begin : begin + size]
+
+    def entry(self, stored: StoredEntry, *, has_payload: bool) -> LogEntry:
+        try:
+            return decode(stored.row, self.read(stored.payload_at, stored.payload_bytes) if has_payload else None)
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(self.name, error) from error
+
+
+def _unreadable(name: str, error: Exception) -> StorageError | StorageExhausted:
+    return storage_error(f"the segment file {name} cannot be read", error)
+
+
+class SegmentReader:
+    """Reads segment files, and keeps the most recently used ones open with their indexes."""
+
+    def __init__(self, files: Files, block_bytes: int) -> None:
+        self._files = files
+        self._block_bytes = block_bytes
+        self._lock = threading.Lock()
+        self._opened: OrderedDict[str, _Opened] = OrderedDict()
+        self._opened_max = file_descriptors.for_segments(file_descriptors.limit())
+
+    def headers(self, generation: Generation, segments: Segments, first: int) -> Iterator[LogEntry]:
+        """Yield the entries from index `first` on, without their payloads."""
+        for window, stored in self._walk(generation, segments, lambda each: each.next_index > first, first, 0):
+            yield window.entry(stored, has_payload=False)
+
+    def entries(
+        self, generation: Generation, segments: Segments, first: int, last: int, max_bytes: int
+    ) -> list[LogEntry]:
+        """Return the entries from `first` to `last` that fit `max_bytes`, but at least one."""
+        found: list[LogEntry] = []
+        ahead = max_bytes if last > first else 0
+        for window, stored in self._walk(generation, segments, lambda each: each.next_index > first, first, ahead):
+            max_bytes -= len(stored.row) + stored.payload_bytes
+            if max_bytes < 0 and found:
+                break
+            found.append(window.entry(stored, has_payload=True))
+            if stored.log_index >= last:
+                break
+        if not found:
+            raise StorageError(f"no segment file holds entry {first} of a log (storage generation {generation})")
+        return found
+
+    def batches(
+        self, generation: Generation, segments: Segments, offset: int, end: int, max_bytes: int
+    ) -> list[BatchRow]:
+        """Return the batches from the one that holds `offset` on, as long as they end by `end` and fit `max_bytes`.
+        The first one need not fit."""
+        found: list[BatchRow] = []
+        # `offset` advances with the read, so that blocks which hold only commands are passed over.
+        for window, stored in self._walk(generation, segments, lambda each: each.next_offset > offset, 0, max_bytes):
+            if stored.next_offset <= offset:
+                continue
+            if not stored.records or stored.next_offset - stored.records > offset:
+                raise StorageError(
+                    f"no batch holds offset {offset} in a replica's stored log (storage generation {generation})"
+                )
+            max_bytes -= len(stored.row) - ROW_BYTES + stored.payload_bytes
+            if stored.next_offset > end or (max_bytes < 0 and found):
+                break
+            found.append(BatchRow.of(window.entry(stored, has_payload=True)))
+            if (offset := stored.next_offset) >= end:
+                break
+        return found
+
+    def offset_at(self, generation: Generation, segments: Segments, wall_ms: int) -> Offset | None:
+        """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none.
+
+        Times never decrease along a log, and every entry has the offset of the next record. So the first entry of any
+        kind that is new enough gives the result.
+        """
+        for window, stored in self._walk(generation, segments, lambda each: each.last_wall_ms >= wall_ms, 0, 0):
+            entry = window.entry(stored, has_payload=False)
+            if entry.wall_ms >= wall_ms:
+                return entry.base_offset if entry.base_offset < segments[-1].next_offset else None
+        return None
+
+    def blocks(self, generation: Generation, segment: Segment) -> list[Block]:
+        """Return the index of a segment as the disk has it now."""
+        name = file_name(generation, segment.number)
+        try:
+            return self._load(name, segment).blocks
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(name, error) from error
+
+    def forget(self, name: str | None = None) -> None:
+        """Close one file, or all. A removed file takes up space for as long as it is open."""
+        with self._lock:
+            if name is None:
+                self._opened.clear()
+            else:
+                self._opened.pop(name, None)
+
+    def _walk(
+        self, generation: Generation, segments: Segments, reaches: _Reaches, first_index: int, ahead: int
+    ) -> Iterator[tuple[_Window, StoredEntry]]:
+        """Yield the log's entries from `first_index` on that are in blocks for which `reaches` is true."""
+        for at in range(bisect_left(segments, True, key=reaches), len(segments)):
+            if reaches(segment := segments[at]):
+                yield from self._walk_file(generation, segment, reaches, first_index, ahead)
+
+    def _walk_file(
+        self, generation: Generation, segment: Segment, reaches: _Reaches, first_index: int, ahead: int
+    ) -> Iterator[tuple[_Window, StoredEntry]]:
+        name, first_index = file_name(generation, segment.number), max(first_index, segment.first_index)
+        try:
+            opened = self._open(name, segment)
+            window = _Window(name, opened, ahead and ahead + 2 * self._block_bytes)
+            for block in opened.blocks[bisect_left(opened.blocks, True, key=reaches) :]:
+                if block.next_index <= first_index or not reaches(block):
+                    continue
+                for stored in split_rows(block, window.read(block.position, block.rows_bytes), first_index):
+                    if stored.log_index >= segment.next_index:
+                        return
+                    yield window, stored
+                if block.next_index >= segment.next_index:
+                    return
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(name, error) from error
+
+    def _open(self, name: str, segment: Segment) -> _Opened:
+        with self._lock:
+            if (opened := self._opened.get(name)) is not None and opened.length == segment.length:
+                self._opened.move_to_end(name)
+                return opened
+        opened = self._load(name, segment)
+        with self._lock:
+            self._opened[name] = opened
+            if len(self._opened) > self._opened_max:
+                self._opened.popitem(last=False)
+        return opened
+
+    def _load(self, name: str, segment: Segment) -> _Opened:
+        file, size = self._files.open(name), index_bytes(segment.blocks)
+        return _Opened(segment.length, file, decode_index(file.read(segment.length - size, size), segment.index_crc))

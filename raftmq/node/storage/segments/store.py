@@ -1,0 +1,207 @@
+"""Writes to logs whose older entries are in segment files. Writes go to the database; ``mover`` writes the files."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.io_interfaces import (
+    DropReplica,
+    PutEntries,
+    PutNode,
+    ReplicaRow,
+    StorageError,
+    StorageExhausted,
+    Store,
+    StoreIdentity,
+    TrimBefore,
+    TrimPoint,
+    TruncateFrom,
+    WriteOp,
+)
+from raftmq.node.storage.segments.catalog import Change, Segments, delete_row, file_name, put_row, trimmed, truncated
+from raftmq.node.storage.segments.files import Files
+from raftmq.node.storage.segments.logs import SegmentedLogs, TailReader
+from raftmq.node.storage.segments.sizes import SegmentSizes
+
+_REMOVALS = frozenset({TrimBefore, TruncateFrom, DropReplica})
+
+
+class TailStore(Store, TailReader, Protocol):
+    """The database: a store with a write-ahead log, which holds the tails of the logs and everything else."""
+
+    @property
+    def has_segments(self) -> bool: ...
+
+    def allow_segments(self) -> None:
+        """Raise the disk's format, so that releases which do not know segment files refuse to open it. Raises the same
+        errors as ``write``."""
+
+    def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
+        """Return the oldest entries at or after index `first`, until they reach one of the limits or the log ends."""
+
+    def sync_log(self) -> None:
+        """Make all writes durable without advancing the sync checkpoint. Any thread may call this at any time."""
+
+    def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        """Make every later call fail, and return the exception to raise."""
+
+
+@dataclass(slots=True)
+class Pending:
+    """What the writes have left for the mover to do. It is guarded by the store's `write_lock`."""
+
+    tail_bytes: dict[Generation, int] = field(default_factory=dict)
+    """The bytes appended to each log since it was last moved. Some may have been removed since."""
+    written_bytes: int = 0
+    """The size of all entries that this process has written."""
+    checkpoint_at: float = math.inf
+    """The value of `written_bytes` at which the store sets its event `checkpoint_due`."""
+    starts: dict[Generation, LogIndex] = field(default_factory=dict)
+    """Where the last trim of each log ended. A search for its oldest entry starts there."""
+    moving: tuple[Generation, LogIndex] | None = None
+    """The log that is being moved, and the start of its tail. A write that removes entries of that tail, or the
+    segment before it, cancels the move by resetting this."""
+    garbage: list[str] = field(default_factory=list)
+    """Files that the catalog no longer lists. It may not be durable without them yet."""
+    may_have_orphans: bool = True
+    """Whether there may be unlisted files that are not in `garbage`, as there are after a crash."""
+    has_removed: bool = False
+    """Whether entries were removed from the database since it last returned space."""
+
+
+class SegmentedStore(SegmentedLogs):
+    """Implements ``io_interfaces.Store`` on a database and a directory of segment files."""
+
+    def __init__(self, database: TailStore, files: Files, sizes: SegmentSizes | None = None) -> None:
+        super().__init__(database, files, sizes)
+        self.database = database
+        self.files = files
+        self.pending = Pending()
+        self.checkpoint_due = threading.Event()
+        self.write_lock = threading.Lock()
+        """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""
+
+    def write(self, ops: Sequence[WriteOp]) -> None:
+        with self.write_lock:
+            if _REMOVALS.isdisjoint(map(type, ops)):
+                self.database.write(ops)
+            else:
+                self._write_with_removals(ops)
+            pending = self.pending
+            for op in ops:
+                if type(op) is PutEntries:
+                    size = sum([entry.size for entry in op.entries])
+                    pending.tail_bytes[op.generation] = pending.tail_bytes.get(op.generation, 0) + size
+                    pending.written_bytes += size
+            if pending.written_bytes >= pending.checkpoint_at:
+                self.checkpoint_due.set()
+
+    def _write_with_removals(self, ops: Sequence[WriteOp]) -> None:
+        """Write `ops` in one batch with the catalog's changes. Nothing in memory changes if the write stalls."""
+        with self.catalog.lock:
+            batch = _Batch(self)
+            for op in ops:
+                batch.add(op)
+            self.database.write(batch.ops)
+            self.catalog.logs.update(batch.logs)
+            self.pending.garbage += batch.garbage
+            self.pending.may_have_orphans |= batch.leaves_orphans
+            self.pending.has_removed = True
+            for op in ops:
+                self._note_removal(op)
+
+    def _note_removal(self, op: WriteOp) -> None:
+        pending = self.pending
+        match op:
+            case TrimBefore(generation, _, end):
+                pending.starts[generation] = end.index
+                if pending.moving is not None and end.index < pending.moving[1]:
+                    return
+            case TruncateFrom(generation):
+                pass
+            case DropReplica(_, generation):
+                for known in (pending.starts, pending.tail_bytes, self.catalog.logs):
+                    known.pop(generation, None)
+            case _:
+                return
+        if pending.moving is not None and pending.moving[0] == generation:
+            pending.moving = None
+
+    @property
+    def identity(self) -> StoreIdentity:
+        return self.database.identity
+
+    def node_value(self, name: str) -> bytes | None:
+        return self.database.node_value(name)
+
+    def replicas(self) -> list[ReplicaRow]:
+        return self.database.replicas()
+
+    def sync(self) -> None:
+        self.database.sync()
+
+    def settle(self) -> None:
+        self.database.settle()
+
+    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+        with self.write_lock:
+            self.database.suspect_all(term, boot_count, ops)
+
+    def close(self) -> None:
+        self.reader.forget()
+        self.database.close()
+
+
+def tail_trim(generation: Generation, segments: Segments, begin: TrimPoint, end: TrimPoint) -> TrimBefore:
+    """Return the write that removes a log's entries from the database up to `end`. It begins after the `segments` or,
+    if there are none, at `begin`, because overlapping range deletions slow down reads."""
+    if segments:
+        last = segments[-1]
+        begin = TrimPoint(LogIndex(last.next_index), Offset(last.next_offset), min(last.last_wall_ms, end.wall_ms))
+    return TrimBefore(generation, begin, end)
+
+
+class _Batch:
+    """Translates the operations of one write into operations on the tails and on the catalog."""
+
+    def __init__(self, store: SegmentedStore) -> None:
+        self._catalog = store.catalog
+        self.ops: list[WriteOp] = []
+        self.logs: dict[Generation, Segments] = {}
+        """The segments of the logs that this batch changes."""
+        self.garbage: list[str] = []
+        self.leaves_orphans = False
+
+    def add(self, op: WriteOp) -> None:
+        match op:
+            case TrimBefore(generation, begin, end):
+                segments = self._segments(generation)
+                if not segments or end.index > segments[-1].next_index:
+                    self.ops.append(tail_trim(generation, segments, begin, end))
+                self._change(generation, trimmed(segments, end))
+                return
+            case TruncateFrom(generation):
+                self._change(generation, truncated(self._segments(generation), op))
+            case DropReplica(_, generation):
+                try:
+                    self.garbage += [file_name(generation, each.number) for each in self._segments(generation)]
+                except StorageError:
+                    self.leaves_orphans = True  # A replica with a damaged catalog is dropped after its rebuild.
+                self.logs[generation] = ()
+        self.ops.append(op)
+
+    def _segments(self, generation: Generation) -> Segments:
+        return self.logs[generation] if generation in self.logs else self._catalog.get(generation)
+
+    def _change(self, generation: Generation, change: Change) -> None:
+        if change.changed or change.removed:
+            self.logs[generation] = change.kept
+            self.ops += [put_row(generation, each) for each in change.changed]
+            self.ops += [delete_row(generation, each) for each in change.removed]
+            self.garbage += [file_name(generation, each.number) for each in change.removed]

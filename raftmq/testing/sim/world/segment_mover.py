@@ -1,0 +1,98 @@
+"""Runs the real mover of segment files on a simulated node, one step at a time, as ``storage.checkpointer`` does."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftmq.core.metadata.feature_gates import SEGMENT_FILES
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.storage.segments.mover import Mover, Step
+from raftmq.node.storage.segments.sizes import SegmentSizes
+from raftmq.node.wiring import NodeCore
+from raftmq.testing.sim.world.process import between
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.world.node import NodeProcess
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentPlan:
+    """How the nodes of one run use segment files, log summaries and background verification. Times are in
+    microseconds."""
+
+    sizes: SegmentSizes
+    interval: int
+    """The longest pause between two checkpoints."""
+    enabled_after: int
+    """Until then, logs grow in the database alone, as before an upgrade."""
+    summary_every: int
+
+    def tune(self, node_core: NodeCore) -> None:
+        node_core.replicas.summary_every = self.summary_every
+        scrubber = node_core.scrubber
+        scrubber.start_delay_s, scrubber.rest_s, scrubber.retry_s = 0.3, 3.0, 0.2
+
+
+def draw_segments(rng: Random) -> SegmentPlan | None:
+    """Give most runs segment files that are small enough to fill, seal and remove many of them."""
+    if rng.random() < 0.15:
+        return None
+    sizes = SegmentSizes(
+        page_bytes=16,
+        block_bytes=rng.choice((1, 400, 2_000)),
+        move_bytes_min=rng.choice((1, 1, 500)),
+        move_bytes_max=rng.choice((600, 5_000)),
+        segment_bytes_min=rng.choice((500, 3_000)),
+        segment_bytes_max=8_000,
+    )
+    interval, enabled_after = rng.choice((30_000, 200_000, 600_000)), rng.choice((0, 0, 0, 2_000_000))
+    return SegmentPlan(sizes, interval, enabled_after, rng.choice((1, 4, 16)))
+
+
+class SimMover:
+    """The checkpoint thread of one simulated process. Other threads run, and faults strike, between its steps."""
+
+    def __init__(self, process: NodeProcess, plan: SegmentPlan, rng: Random, counts: Counter[str]) -> None:
+        self._process, self._plan, self._rng, self._counts = process, plan, rng, counts
+        self._mover = Mover(process.node.logs)
+        self._steps: Iterator[Step] | None = None
+        self._mover.examine_all()
+        self._after(rng.randint(1, plan.interval))
+
+    def _after(self, delay: int) -> None:
+        self._process.agenda.after(delay, self._process.on_thread, self._step)
+
+    def _checkpoint(self) -> Iterator[Step]:
+        yield from self._mover.remove_garbage()
+        is_allowed = self._process.core.controller.image.cluster_version >= SEGMENT_FILES
+        if is_allowed and self._process.agenda.now >= self._plan.enabled_after:
+            self._mover.enable()
+        yield from self._mover.move_tails()
+
+    def _step(self) -> None:
+        node = self._process.node
+        if node.speed.hung:
+            self._after(self._plan.interval)
+            return
+        node.store.disk.files.is_full = node.speed.full
+        self._steps = self._steps or self._checkpoint()
+        try:
+            step = next(self._steps, None)
+        except (StorageStalled, StorageExhausted):
+            step = None
+        except StorageError as error:
+            self._process.post(self._process.storage_failed, error)
+            return
+        if step is None:
+            self._steps = None
+            self._after(self._rng.randint(1, self._plan.interval))
+            return
+        self._counts["moves to segment files"] += step is Step.MOVED
+        self._counts["segment files removed"] += step is Step.REMOVED
+        assert self._process.driver is not None
+        if not self._process.driver.trap("written" if step is Step.WRITTEN else "synced"):
+            self._after(between(self._rng, node.speed.sync))

@@ -1,0 +1,116 @@
+"""Background verification finds damage that nobody reads, and repairs it from the other replicas."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftmq.node.replica import scrubber as module
+from raftmq.node.replica.scrubber import Scrubber
+from raftmq.testing.sim.world.segment_mover import draw_segments
+from tests.node.controller.nodes import formed
+from tests.support.replica.host import GROUP, Partition
+
+RECORDS = 30
+
+
+def filled(nodes):
+    cluster = Partition(nodes=nodes)
+    cluster.plan.segments = replace(draw_segments(Random(0)), enabled_after=0)
+    with formed(cluster):
+        cluster.create_topic("orders", replicas=nodes)
+        for number in range(RECORDS):
+            cluster.produce(cluster.lead, b"order %d" % number * 10, min_in_sync=1)
+        cluster.pass_time(2)
+        yield cluster
+
+
+@pytest.fixture
+def cluster():
+    yield from filled(3)
+
+
+@pytest.fixture
+def alone():
+    yield from filled(1)
+
+
+def damage(cluster, number):
+    """Flip a bit of an old record in a segment file, and return the generation."""
+    generation, node = cluster.group(number, GROUP).generation, cluster.nodes[number]
+    assert node.store.disk.files.damage(f"{generation}-", node.peek(generation, 5).payload, 100)
+    return generation
+
+
+def is_repaired(cluster, number, generation):
+    replica = cluster.group(number, GROUP)
+    return replica.generation != generation and not replica.row.suspect and replica.row.damaged is None
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_damage_is_found_without_a_reader_and_repaired(cluster, role):
+    number = cluster.lead if role == "leader" else cluster.others(cluster.lead)[0]
+    generation = damage(cluster, number)
+    cluster.until(lambda: is_repaired(cluster, number, generation))
+    files = cluster.nodes[number].store.disk.files
+    cluster.until(lambda: not any(name.startswith(f"{generation}-") for name in files.names()))
+    assert cluster.group(number, GROUP).machine.next_offset == RECORDS
+    assert cluster.node_core(number).scrubber.damaged == []
+
+
+def test_a_rebuild_waits_until_the_other_replicas_are_in_sync(cluster):
+    lead = cluster.lead
+    damaged, down = cluster.others(lead)
+    cluster.nodes[down].kill()
+    cluster.nodes[down].store.kill()
+    cluster.produce(lead, b"while one is down")
+    generation = damage(cluster, damaged)
+    cluster.until(lambda: cluster.node_core(damaged).scrubber.damaged == [GROUP])
+    cluster.pass_time(5)
+    cluster.produce(lead, b"the group still has its quorum")
+    cluster.nodes[down].boot()
+    cluster.until(lambda: is_repaired(cluster, damaged, generation))
+
+
+def test_an_only_replica_reports_its_damage_and_serves_the_rest(alone):
+    damage(alone, 1)
+    alone.until(lambda: alone.node_core(1).scrubber.damaged == [GROUP])
+    alone.pass_time(5)
+    assert alone.produce(1, b"later", min_in_sync=1).base_offset == RECORDS
+    assert alone.node_core(1).scrubber.damaged == [GROUP]
+
+
+def test_one_failed_read_is_no_damage(alone):
+    scrubber, store = alone.node_core(1).scrubber, alone.nodes[1].store
+    files, passes = store.disk.files, scrubber.passes
+    damage(alone, 1)
+    alone.until(lambda: files.failed_reads > 0)
+    files.is_intact = True
+    alone.until(lambda: scrubber.passes > passes)
+    assert scrubber.damaged == []
+
+
+def second_scrubber(cluster, bytes_per_s):
+    cluster.node_core(1).scrubber.bytes_per_s = 1 << 40
+    process = cluster.process(1)
+    scrubber = Scrubber(process.core.replicas, cluster.nodes[1].logs, process.driver, bytes_per_s)
+    scrubber.start_delay_s = 0
+    process.post(process.loop.create_task, scrubber.run())
+    return scrubber
+
+
+def test_the_rate_is_limited_and_a_restart_continues_where_it_was(alone, monkeypatch):
+    monkeypatch.setattr(module, "STEP_ENTRIES", 1)
+    monkeypatch.setattr(module, "STEP_COST_BYTES", 0)
+    monkeypatch.setattr(module, "ENTRY_COST_BYTES", 0)
+    first = second_scrubber(alone, 1_000)
+    alone.node_core(1).scrubber._save = lambda group, index: None
+    monkeypatch.setattr(module, "SAVE_EVERY_BYTES", 1)
+    alone.pass_time(5)
+    assert first.passes == 0
+    assert 4_000 < first.verified_bytes < 6_000
+    second = second_scrubber(alone, 1 << 40)
+    alone.until(lambda: first.passes == second.passes == 1)
+    assert second.verified_bytes < first.verified_bytes - 4_000

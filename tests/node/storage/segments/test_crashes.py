@@ -1,0 +1,177 @@
+"""Random writes, interleaved with the mover's steps and with faults. Every read must equal that of a store without
+segment files, and after a crash the logs must be as they were after some write since the last sync."""
+
+from __future__ import annotations
+
+from collections import Counter
+from copy import deepcopy
+from dataclasses import replace
+from itertools import chain
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import StoreId
+from raftmq.node.io_interfaces import PutNode, StorageError, StorageExhausted, StorageStalled
+from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.node.storage.segments.catalog import file_name
+from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, drop, mixed_log, put, put_row
+from tests.node.storage.segments.stores import Disk
+
+GENERATIONS = (1, 2)
+
+
+class Run:
+    def __init__(self, seed, path=None):
+        self.rng, self.disk = Random(seed), Disk(path, seed=seed)
+        self.model = MemoryStore(node=NODE, store_id=StoreId(1))
+        self.logs = {generation: (LogBuilder(), 1) for generation in GENERATIONS}
+        """Each log with all its entries, and its first index that is not trimmed."""
+        self.history = [([], deepcopy(self.logs))]
+        """Each write, and the logs after it."""
+        self.synced = 0
+        self.steps = None
+        self.sealed = {}
+        self.seen = Counter()
+
+    def play(self, steps):
+        actions = {self.write: 8, self.step: 24, self.sync: 2, self.compare: 3, self.kill: 0.5}
+        if self.disk.memory is not None:
+            actions |= {self.cut_power: 1.5, self.fail_sync: 0.3, self.fill: 0.3}
+        for action in self.rng.choices(list(actions), list(actions.values()), k=steps):
+            action()
+        self.kill()
+        self.disk.checkpoint()
+        self.compare()
+        listed = [file_name(log, each.number) for log in GENERATIONS for each in self.disk.store.catalog.get(log)]
+        assert self.disk.files == sorted(listed)
+        self.disk.store.close()
+        return self.seen
+
+    def write(self):
+        generation = self.rng.choice(GENERATIONS)
+        (log, start), ops = self.logs[generation], [put_row(generation, generation)]
+        kind = self.rng.choices(("append", "truncate", "trim", "drop"), (12, 2, 3, 0.3))[0]
+        if kind == "trim":
+            end = self.rng.randint(start, log.next_index)
+            ops.append(replace(log.trimmed(end, start), generation=generation))
+            start = end
+        elif kind == "drop":
+            log, start = LogBuilder(), 1
+            ops = [drop(generation, generation), *ops]
+        else:
+            if kind == "truncate":
+                ops.append(replace(log.cut(self.rng.randint(start, log.next_index)), generation=generation))
+            ops.append(put([self._entry(log) for _ in range(self.rng.randint(1, 6))], generation))
+        self.logs[generation] = log, start
+        ops.append(PutNode("writes", b"%d" % len(self.history)))
+        self.history.append((ops, {number: (_copy(each), first) for number, (each, first) in self.logs.items()}))
+        self.model.write(ops)
+        self.disk.store.write(ops)
+
+    def _entry(self, log):
+        wall_ms = (log.entries[-1].wall_ms if log.entries else 0) + self.rng.choice((0, 300, 2_000))
+        if self.rng.random() < 0.3:
+            return log.noop(wall_ms=wall_ms)
+        payload = self.rng.randbytes(self.rng.choice((0, 20, 300)))
+        return log.data(self.rng.randint(1, 3), payload=payload, wall_ms=wall_ms)
+
+    def sync(self):
+        self.disk.store.sync()
+        self.synced = len(self.history) - 1
+
+    def step(self):
+        self.steps = self.steps or chain(self.disk.mover.remove_garbage(), self.disk.mover.move_tails())
+        try:
+            self.seen[next(self.steps)] += 1
+        except (StopIteration, StorageExhausted, StorageStalled):
+            self.steps = None
+            if self.disk.memory is not None:
+                self.disk.store.files.is_full = False
+        except StorageError:
+            self.seen["failed sync"] += 1
+            self.kill()
+
+    def fail_sync(self):
+        self.disk.store.files.fails_next_sync = True
+
+    def fill(self):
+        self.disk.store.files.is_full = True
+        self.seen["full"] += 1
+
+    def kill(self):
+        if self.disk.memory is not None:
+            self.disk.store.files.is_full = self.disk.store.files.fails_next_sync = False
+        self.steps = None
+        self.disk.kill()
+        self.compare()
+
+    def cut_power(self):
+        self.steps = None
+        self.sealed.clear()  # The write that sealed a file may be lost.
+        self.disk.memory.crash(self.rng)
+        self.synced, synced = int(self.disk.reopen().node_value("writes") or 0), self.synced
+        assert self.synced >= synced
+        del self.history[self.synced + 1 :]
+        self.logs = {number: (_copy(log), start) for number, (log, start) in self.history[-1][1].items()}
+        self.model = MemoryStore(node=NODE, store_id=StoreId(1))
+        for ops, _ in self.history:
+            self.model.write(ops)
+        self.compare()
+
+    def compare(self):
+        for generation, (log, start) in self.logs.items():
+            first, last, store = log.start(start), log.next_index - 1, self.disk.store
+            assert store.read_entries(generation, start, last, EVERYTHING) == log.entries[start - 1 :]
+            index, offset = self.rng.randint(1, last + 1), self.rng.randint(0, log.next_offset)
+            size, wall_ms = self.rng.randint(0, 1_500), self.rng.randint(0, 1_000 * log.next_index)
+            self._same("scan_headers", generation, max(index, start))
+            self._same("read_entries", generation, index, min(last, index + 9), size)
+            self._same("read_batches", generation, first.offset, log.next_offset, EVERYTHING)
+            self._same("read_batches", generation, max(offset, first.offset), offset + 12, size)
+            self._same("offset_at", generation, wall_ms)
+            for segment in store.catalog.get(generation):
+                if segment.is_sealed:
+                    name = file_name(generation, segment.number)
+                    content = store.files.open(name).read(0, segment.length)
+                    assert self.sealed.setdefault(name, content).startswith(content), f"{name} has changed"
+
+    def _same(self, method, *arguments):
+        def outcome(store):
+            try:
+                found = getattr(store, method)(*arguments)
+                return found if method == "offset_at" else list(found)
+            except StorageError:
+                return StorageError
+
+        assert outcome(self.disk.store) == outcome(self.model), (method, arguments)
+
+
+def _copy(log):
+    other = LogBuilder()
+    other.entries = log.entries.copy()
+    return other
+
+
+def test_no_fault_at_any_step_loses_or_changes_an_entry():
+    seen = sum((Run(seed).play(300) for seed in range(1, 61)), Counter())
+    assert min(seen[what] for what in ("moved", "removed", "named", "failed sync", "full")) > 20, seen
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_real_files_and_rocksdb_behave_like_the_simulated_ones(seed, tmp_path):
+    assert Run(seed, tmp_path / "data").play(400)["moved"] > 10
+
+
+def test_a_read_that_a_move_overtakes_is_repeated():
+    disk, log = Disk(), mixed_log(8)
+    disk.store.write([put_row(), put(log.entries)])
+    read_batches = disk.memory.read_batches
+
+    def overtaken(*arguments):
+        disk.checkpoint()
+        return read_batches(*arguments)
+
+    disk.memory.read_batches = overtaken
+    found = disk.store.read_batches(GENERATION, 0, log.next_offset, EVERYTHING)
+    assert [batch.payload for batch in found] == [entry.payload for entry in log.entries if entry.count]

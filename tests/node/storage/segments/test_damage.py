@@ -1,0 +1,141 @@
+"""Damage to segment files and their catalog is an error, and never other data."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftmq.core.records.log_entry import CorruptEntry, crc32c
+from raftmq.node.io_interfaces import LogRowKind, PutState, StorageError
+from raftmq.node.storage.segments.catalog import decode_row
+from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes, split_rows
+from raftmq.node.storage.verify import Severity, verify
+from raftmq.v1 import types_pb2
+from tests.node.storage.build import EVERYTHING, GENERATION, drop, mixed_log, put, put_row, sealed
+from tests.node.storage.conformance import read_all
+from tests.node.storage.segments.stores import Disk
+from tests.support.storage.verify import errors, flip
+
+
+@pytest.fixture
+def log():
+    return mixed_log(24)
+
+
+@pytest.fixture
+def disk(log, tmp_path):
+    disk = Disk(tmp_path / "data")
+    disk.store.write([put_row(), put(log.entries)])
+    disk.checkpoint()
+    assert len(disk.files) > 2
+    yield disk
+    disk.store.close()
+
+
+def path_of(disk, number):
+    return disk.path / "db" / "segments" / disk.files[number]
+
+
+def test_every_flipped_bit_is_found_unless_it_is_in_bytes_that_nothing_reads(disk, log):
+    path, segment = path_of(disk, 0), disk.store.catalog.get(GENERATION)[0]
+    blocks, content = disk.store.reader.blocks(GENERATION, segment), path.read_bytes()
+    used = {at for each in blocks for at in range(each.position, each.position + each.rows_bytes + each.payload_bytes)}
+    used.update(range(segment.length - index_bytes(len(blocks)), segment.length))
+    found = set()
+    for at in range(len(content)):
+        path.write_bytes(content[:at] + bytes([content[at] ^ 1 << at % 8]) + content[at + 1 :])
+        disk.store.reader.forget()
+        try:
+            assert (
+                disk.store.read_entries(GENERATION, 1, segment.next_index, EVERYTHING)
+                == log.entries[: segment.next_index]
+            )
+        except StorageError:
+            found.add(at)
+    assert found == used
+
+
+@pytest.mark.parametrize("fault", ["removed", "shortened", "swapped"])
+def test_a_missing_or_foreign_file_is_named_and_the_others_stay_readable(disk, log, fault):
+    path, other = path_of(disk, 0), path_of(disk, 1)
+    if fault == "removed":
+        path.unlink()
+    elif fault == "shortened":
+        os.truncate(path, path.stat().st_size - 1)
+    else:
+        path.write_bytes(other.read_bytes())
+    store = disk.restart()
+    with pytest.raises(StorageError, match=path.name):
+        store.read_batches(GENERATION, 0, 3, EVERYTHING)
+    first = store.catalog.get(GENERATION)[1].first_index
+    assert read_all(store, first) == log.entries[first - 1 :]
+
+
+def test_a_log_continues_in_a_new_file_after_a_damaged_one(disk, log):
+    while disk.store.catalog.get(GENERATION)[-1].is_sealed:
+        disk.store.write([put([log.data(wall_ms=99_000)])])
+        disk.checkpoint()
+    path = path_of(disk, -1)
+    path.write_bytes(b"damaged")
+    disk.store.write([put([entry := log.data(wall_ms=99_000)])])
+    disk.checkpoint()
+    assert path.read_bytes() == b"damaged"
+    assert disk.store.catalog.get(GENERATION)[-1].first_index == entry.index
+    assert read_all(disk.store, entry.index) == [entry]
+
+
+@pytest.mark.parametrize("value", [b"damaged", None])
+def test_the_files_of_a_log_with_a_damaged_catalog_stay_until_its_replica_is_dropped(disk, value):
+    files, key = disk.files, disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)
+    disk.store.write([PutState(GENERATION, LogRowKind.SEGMENT, key, value)])
+    store = disk.restart()
+    disk.checkpoint()
+    with pytest.raises(StorageError):
+        read_all(store)
+    assert disk.files == files
+    store.write([drop()])
+    disk.checkpoint()
+    assert disk.files == []
+
+
+def test_a_file_that_is_no_segment_is_left_alone(disk):
+    path_of(disk, 0).with_name("notes.txt").write_text("kept")
+    disk.restart().write([drop()])
+    disk.checkpoint()
+    assert disk.files == ["notes.txt"]
+
+
+@given(st.binary(max_size=300))
+def test_the_decoders_reject_any_bytes_with_their_own_error_even_if_the_checksum_fits(content):
+    crc = crc32c(content)
+    with pytest.raises(CorruptEntry):
+        decode_index(content + crc.to_bytes(4), crc)
+    with suppress(CorruptEntry):
+        assert len(list(split_rows(Block(0, len(content), 0, crc, 1, 1, 0), content, 0))) <= len(content)
+    with suppress(StorageError):
+        assert decode_row(content + crc.to_bytes(4)).length >= 0
+
+
+def test_verify_reads_the_files_and_the_tail_as_one_log(path):
+    disk, entries = Disk(path), []
+    for number in range(1, 41):
+        payload = b"record %d" % number
+        header = types_pb2.BatchHeader(count=1, crc32c=crc32c(payload)).SerializeToString()
+        entries.append(sealed(entries[-1] if entries else None, inline=header, payload=payload, wall_ms=400 * number))
+    disk.store.write([put_row(), put(entries[:30])])
+    disk.checkpoint()
+    disk.store.write([put(entries[30:])])
+    disk.store.close()
+    report = verify(path)
+    assert (report.findings, report.replicas[0].next_index) == ([], 41)
+    assert report.replicas[0].payload_bytes == sum(len(entry.payload) for entry in entries)
+    flip(path_of(disk, 1), 20)
+    path_of(disk, 0).with_name("99-0000000000000001.seg").touch()
+    report = verify(path)
+    (error,) = errors(report)
+    assert disk.files[1] in error
+    assert [finding.severity for finding in report.findings] == [Severity.ERROR, Severity.NOTE]

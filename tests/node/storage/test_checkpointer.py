@@ -1,0 +1,216 @@
+"""Checkpoints on a real disk: what is written, what is returned, and the migration of a disk without segment files."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftmq.node.io_interfaces import PutReplica, StorageError
+from raftmq.node.storage import checkpointer as module
+from raftmq.node.storage.checkpointer import Checkpointer
+from raftmq.node.storage.disk_store import DiskStore
+from raftmq.node.storage.keys import IDENTITY_KEY, Family
+from raftmq.node.storage.rocksdb_options import Tuning
+from raftmq.node.storage.segments.sizes import SegmentSizes
+from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, drop, put, put_row, row, write_past_stalls
+from tests.node.storage.conformance import read_all
+from tests.support.storage.rocks_store import abandon
+
+MB = 1 << 20
+TUNING = Tuning(data_memtable=2 * MB, small_memtable=MB, wal_total=8 * MB)
+SIZES = SegmentSizes(move_bytes_min=16_000, move_bytes_max=MB // 4, segment_bytes_min=MB // 8, segment_bytes_max=MB)
+
+
+class Node:
+    """A store whose checkpoints run when the test says so."""
+
+    def __init__(self, path, *, is_upgraded=True):
+        self.path, self.is_upgraded, self.spare = path, is_upgraded, 1 << 40
+        self.logs, self._rng, self._wall_ms = {}, Random(1), 0
+        self.open()
+
+    def open(self):
+        self.store = DiskStore(self.path, node=NODE, tuning=TUNING, sizes=SIZES)
+        self.checkpointer = Checkpointer(
+            self.store,
+            48 * MB,
+            may_use_segments=lambda: self.is_upgraded,
+            spare_bytes=lambda: self.spare,
+            failed=pytest.fail,
+        )
+
+    def append(self, generation, size=50_000):
+        ops = [] if generation in self.logs else [put_row(generation, generation)]
+        self._wall_ms += 10
+        entry = self.logs.setdefault(generation, LogBuilder()).data(
+            payload=self._rng.randbytes(size), wall_ms=self._wall_ms
+        )
+        write_past_stalls(self.store, [*ops, put([entry], generation)])
+
+    def fill(self, generations, entries):
+        for number in range(entries):
+            self.append(generations[number % len(generations)])
+            self.checkpointer.work()
+
+    def size(self, *patterns):
+        return sum(file.stat().st_size for pattern in patterns for file in self.path.rglob(pattern))
+
+    def expect_whole(self):
+        for generation, log in self.logs.items():
+            assert read_all(self.store, generation=generation) == log.entries
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch):
+    for name, value in {"UNEXPLAINED_BYTES": MB, "MIGRATION_STEP_BYTES": 2 * MB, "RECLAIM_PAUSE_S": 0}.items():
+        monkeypatch.setattr(module, name, value)
+    monkeypatch.setattr(module, "RECLAIM_PAUSE_FACTOR", 0)
+
+
+@pytest.fixture
+def node(path):
+    node = Node(path)
+    yield node
+    node.store.close()
+
+
+@pytest.fixture
+def old_node(path):
+    """Three busy logs and a quiet one, as releases before cluster version 14 store them."""
+    node = Node(path, is_upgraded=False)
+    for _ in range(4):
+        node.append(9, 2_000)
+        node.fill([1, 2, 3], 120)
+    node.checkpointer.give_back()
+    assert node.size("*.blob") > 20 * MB
+    yield node
+    node.store.close()
+
+
+def test_payloads_reach_their_segment_files_without_passing_through_the_files_of_rocksdb(node):
+    node.fill([1, 2, 3], 400)
+    node.checkpointer.give_back()
+    assert 400 * 50_000 < node.size("*.seg") < 400 * 50_000 * 1.02
+    assert node.size("*.blob") == 0
+    flushed = [line for line in (node.path / "db" / "LOG").read_text().splitlines() if "table_file_creation" in line]
+    assert flushed
+    assert sum(int(line.split('"file_size": ')[1].split(",")[0]) for line in flushed) < 400 * 50_000 * 0.02
+    node.expect_whole()
+
+
+def test_quiet_logs_have_no_files_and_keep_no_space_of_a_busy_one(node):
+    for generation in range(10, 110):
+        node.append(generation, 2_000)
+        node.fill([1], 3)
+    node.checkpointer.give_back()
+    assert {file.name.split("-")[0] for file in node.path.rglob("*.seg")} == {"1"}
+    log = node.logs.pop(1)
+    node.store.write([replace(log.trimmed(280), generation=1)])
+    node.checkpointer.work()
+    assert node.size("*.seg") <= 21 * 50_000 + SIZES.segment_bytes_max + SIZES.move_bytes_max
+    assert read_all(node.store, 280, 1) == log.entries[279:]
+    node.store.write([drop(1, 1)])
+    node.checkpointer.work()
+    assert node.size("*.seg", "*.sst", "*.blob") < MB
+    assert not [file for file in Path("/proc/self/fd").glob("*") if file.resolve().name.endswith(".seg (deleted)")]
+    node.expect_whole()
+
+
+def test_nothing_changes_on_the_disk_until_the_cluster_version_allows_it(old_node):
+    assert not (old_node.path / "db" / "segments").exists()
+    assert old_node.store.database._database.get(Family.NODE, IDENTITY_KEY)[:2] == b"\0\1"
+    old_node.is_upgraded = True
+    old_node.checkpointer.work()
+    assert old_node.store.database._database.get(Family.NODE, IDENTITY_KEY)[:2] == b"\0\2"
+
+
+def test_deleted_logs_return_their_space_before_the_cluster_version_has_risen(old_node):
+    old_node.store.write([drop(generation, generation) for generation in (1, 2, 3)])
+    old_node.checkpointer.work()
+    assert old_node.size("*.blob") < MB
+    assert read_all(old_node.store, generation=9) == old_node.logs[9].entries
+
+
+def test_a_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node):
+    before, sizes, sync_names = old_node.size("*.blob"), [], old_node.store.files.sync_names
+    old_node.store.files.sync_names = lambda: (sync_names(), sizes.append(old_node.size("*.blob", "*.seg")))
+    old_node.is_upgraded = True
+    old_node.checkpointer.work()
+    assert max(sizes) < before * 1.4
+    assert old_node.size("*.blob", "*.sst") < 2 * MB
+    old_node.expect_whole()
+
+
+def test_a_migration_that_is_killed_again_and_again_ends_with_every_entry(old_node):
+    old_node.is_upgraded, kills = True, 0
+    while old_node.size("*.blob") > 2 * MB:
+        kills += 1
+        mover = old_node.checkpointer.mover
+        mover.enable()
+        mover.examine_all()
+        steps = mover.move_tails()
+        for _ in zip(range(kills * 13), steps, strict=False):
+            pass
+        old_node.store.database.compact_logs(1 << 30)
+        abandon(old_node.store.database)
+        old_node.open()
+        old_node.expect_whole()
+    assert kills > 4
+
+
+def test_a_full_disk_postpones_the_checkpoint(node):
+    node.spare = 0
+    node.fill([1], 60)
+    assert node.size("*.seg") == 0
+    node.spare = 1 << 40
+    node.checkpointer.work()
+    assert node.size("*.seg") > 60 * 50_000
+    node.expect_whole()
+
+
+def test_a_failed_sync_of_a_segment_file_stops_the_store(node, monkeypatch):
+    def fail(descriptor):
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr("raftmq.node.storage.segments.files._Writer.sync", fail)
+    with pytest.raises(StorageError, match="segment file"):
+        node.fill([1], 60)
+    with pytest.raises(StorageError):
+        node.store.write([PutReplica(row())])
+
+
+def test_readers_and_writers_do_not_notice_the_thread_that_moves_their_entries(node):
+    node.append(1)
+    log, written, wrong, is_done = node.logs[1], [1], [], threading.Event()
+
+    def read():
+        rng = Random(2)
+        while not is_done.is_set():
+            last = written[0]
+            first = max(1, last - rng.randint(0, 60))
+            expected = log.entries[first - 1 : last]
+            try:
+                assert node.store.read_entries(1, first, last, EVERYTHING) == expected
+                batches = node.store.read_batches(1, expected[0].base_offset, expected[-1].next_offset, EVERYTHING)
+                assert [batch.payload for batch in batches] == [entry.payload for entry in expected]
+            except (AssertionError, StorageError) as error:
+                wrong.append(error)
+
+    reader = threading.Thread(target=read)
+    node.checkpointer.start()
+    reader.start()
+    try:
+        while node.checkpointer.mover.moved_bytes < 15 * MB:
+            node.append(1, 20_000)
+            node.store.sync()
+            written[0] += 1
+    finally:
+        is_done.set()
+        reader.join()
+        node.checkpointer.stop()
+    assert not wrong
+    node.expect_whole()
