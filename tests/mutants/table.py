@@ -19,7 +19,7 @@ Apply = Callable[[Patch], None]
 
 MODULES = (
     "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions",
-    "compaction", "backups", "control", "clients", "rpc", "front_ends",
+    "compaction", "backups", "control", "clients", "rpc", "front_ends", "storage",
 )  # fmt: skip
 SEEDS = 500
 """The maximum number of seeds that the simulator runs to catch a mutant."""
@@ -76,6 +76,16 @@ def instead(patch: Patch, owner: Any, name: str) -> Callable[[Callable[..., Any]
         patch.setattr(owner, name, lambda *args, **more: function(original, *args, **more))
 
     return put
+
+
+def rewrite(patch: Patch, owner: Any, name: str, old: str, new: str) -> None:
+    """Replace the function `name` of `owner` with one whose source has `new` in place of `old`."""
+    function = getattr(owner, name)
+    source = inspect.getsource(function)
+    assert source.count(old) == 1, f"{name} must contain {old!r} once"
+    made: dict[str, Any] = {}
+    exec(f"from __future__ import annotations\n{dedent(source.replace(old, new))}", function.__globals__, made)
+    patch.setattr(owner, name, made[name])
 
 
 _FOUND: dict[str, Mutant] = {}

@@ -1,0 +1,104 @@
+"""Bugs of segment files and log summaries. Most break one of the ordering rules in ``segments/mover.py``."""
+
+from __future__ import annotations
+
+from raftmq.node.replica import log_summary
+from raftmq.node.replica.scrubber import Scrubber
+from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
+from raftmq.node.storage.segments import mover, store
+from raftmq.node.storage.segments.logs import SegmentedLogs
+from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.store import SegmentedStore
+from tests.mutants.table import Patch, mutant, rewrite
+
+AREA = "storage"
+CRASHES = "tests/node/storage/segments/test_crashes.py"
+FAULTS = "test_no_fault_at_any_step_loses_or_changes_an_entry"
+SUMMARIES = "tests/node/replica/test_log_summary.py"
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_listed_before_its_sync(patch: Patch) -> None:
+    """Entries leave the tail although their segment file was not synced."""
+    rewrite(patch, Mover, "_append", "file.sync()", "pass")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_name_not_synced(patch: Patch) -> None:
+    """Entries leave the tail although the name of their new segment file is not durable."""
+    rewrite(patch, Mover, "_append", "self._files.sync_names()", "pass")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_sync_retried(patch: Patch) -> None:
+    """A failed sync of a segment file is retried, and succeeds without the lost pages."""
+    rewrite(patch, Mover, "_append", "file.sync()", "with suppress(OSError): file.sync()\n                file.sync()")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def tail_deleted_before_it_is_listed(patch: Patch) -> None:
+    """Entries are deleted from the tail in one write, and listed in the catalog in the next."""
+    batch = "[put_row(generation, segment), tail_trim(generation, segments, begin, end)]"
+    rewrite(
+        patch, Mover, "_list", f"self._database.write({batch})", f"[self._database.write([op]) for op in {batch}[::-1]]"
+    )
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_append_shares_a_page(patch: Patch) -> None:
+    """An append to a segment file begins in the page in which the previous one ended."""
+    rewrite(patch, mover, "encode_append", "% page_bytes", "% 1")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_names_reused(patch: Patch) -> None:
+    """A new process gives its segment files the numbers that an earlier one used."""
+    rewrite(patch, Mover, "__init__", "store.identity.boot_count << 32", "0")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def segment_removed_before_it_is_unlisted(patch: Patch) -> None:
+    """A segment file is removed before the write that took it out of the catalog is durable."""
+    rewrite(patch, Mover, "remove_garbage", "self._database.sync_log()", "pass")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def move_outlives_a_truncation(patch: Patch) -> None:
+    """A move lists entries that were truncated while it wrote them."""
+    rewrite(patch, SegmentedStore, "_note_removal", "                pass\n", "                return\n")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def move_outlives_a_trim(patch: Patch) -> None:
+    """A move lists entries that were trimmed while it wrote them."""
+    rewrite(patch, SegmentedStore, "_note_removal", "end.index < pending.moving[1]", "True")
+
+
+@mutant(AREA, CRASHES, FAULTS)
+def truncated_segment_extended(patch: Patch) -> None:
+    """New entries are appended to a segment file behind the truncated ones that they replace."""
+    rewrite(patch, store, "truncated", ", is_sealed=True", "")
+
+
+@mutant(AREA, CRASHES, "test_a_read_that_a_move_overtakes_is_repeated")
+def read_misses_moved_entries(patch: Patch) -> None:
+    """A read looks in the tail for entries that have just moved to a segment file."""
+    patch.setattr(SegmentedLogs, "_consistently", lambda self, generation, read: read(self.catalog.get(generation)))
+
+
+@mutant(AREA, SUMMARIES, "test_a_summary_gives_what_reading_the_whole_log_gives")
+def summary_forgets_open_transactions(patch: Patch) -> None:
+    """A log's summary lacks its open transactions, so their records stay visible to depth limits after an abort."""
+    rewrite(patch, HiddenOffsets, "store", "self._open.items()", "()")
+
+
+@mutant(AREA, SUMMARIES, "test_a_summary_that_does_not_fit_is_ignored")
+def summary_ahead_of_the_state(patch: Patch) -> None:
+    """A summary is used although it covers entries that the state machine will apply again."""
+    rewrite(patch, log_summary, "_stored", " <= applied", "")
+
+
+@mutant(AREA, "tests/node/replica/test_scrubber.py", "test_a_rebuild_waits_until_the_other_replicas_are_in_sync")
+def scrubber_costs_the_quorum(patch: Patch) -> None:
+    """A replica with old damage is rebuilt while another replica is down, which leaves its group without a quorum."""
+    rewrite(patch, Scrubber, "_rebuild", "others <= set(notice.in_sync)", "True")
