@@ -13,6 +13,7 @@ import yaml
 
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
+from raftmq.config.models import Limits
 from raftmq.testing.chaos import faults, shim, topology, workloads
 from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
@@ -31,6 +32,8 @@ from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
 from raftmq.testing.history.cluster_launcher import Processes
 
 START_SECONDS = 60.0
+CHECKPOINT_BYTES = 64 * 1024
+"""With the default, an experiment would end before any record had reached a segment file."""
 ATTEMPTS, RESTART_SECONDS = 3, 10.0
 """The number of attempts, and the time limit, for starting a cluster whose nodes exit immediately."""
 
@@ -57,9 +60,13 @@ async def start_cluster(
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
     amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
     sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
+    cluster = experiment.cluster
+    if settings.previous_release is None and cluster.limits.checkpoint_bytes == Limits().checkpoint_bytes:
+        limits = cluster.limits.model_copy(update={"checkpoint_bytes": CHECKPOINT_BYTES})
+        cluster = cluster.model_copy(update={"limits": limits})
     for left in range(ATTEMPTS, 0, -1):
         built = topology.build(
-            experiment.cluster,
+            cluster,
             settings.folder,
             proxied=proxied,
             workers=apart,

@@ -73,7 +73,8 @@ class ClusterPlan(Model):
     snapshot_bytes_per_s: Annotated[int, Field(ge=1024)] | None = None
     """The rate limit for snapshots. The default is the value in ``limits``."""
     limits: Limits = Limits()
-    """The ``limits`` section of cluster.yml."""
+    """The ``limits`` section of cluster.yml. ``checkpoint_bytes`` defaults to 64 KiB here, so that faults also hit
+    segment files."""
     heartbeat_interval_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 100
     """The time between a leader's heartbeats."""
     election_timeout_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 1000

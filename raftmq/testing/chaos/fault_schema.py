@@ -479,7 +479,7 @@ class Damage(Targeted):
     """The node or nodes to hit, by role or by node id."""
     what: Literal["flip", "truncate", "delete", "wipe"] = "flip"
     """The damage: flip a bit, truncate the file, delete it, or wipe the data directory."""
-    file: Literal["wal", "sst", "manifest", "current", "marker"] = "wal"
+    file: Literal["wal", "segment", "sst", "manifest", "current", "marker"] = "wal"
     """The kind of file to damage."""
 
 

@@ -21,7 +21,14 @@ from raftmq.testing.chaos.shim.power_loss import Synced
 
 COMES_UP_SECONDS = 20.0
 SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
-_PATTERNS = {"wal": "*.log", "sst": "*.sst", "manifest": "MANIFEST-*", "current": "CURRENT", "marker": "marker"}
+_PATTERNS = {
+    "wal": "*.log",
+    "segment": "*.seg",
+    "sst": "*.sst",
+    "manifest": "MANIFEST-*",
+    "current": "CURRENT",
+    "marker": "marker",
+}
 
 
 class DiskFullFault(Mounted[DiskFull]):

@@ -18,8 +18,8 @@
  *
  *                                                               cell 24  writes over synced bytes that were not kept
  *
- * "Data" are RocksDB's tables, blobs and write-ahead logs, known by their names. Clocks that ran at another rate keep
- * their drift, because a monotonic clock must not go back. A new process starts with correct clocks.
+ * "Data" are segment files and RocksDB's tables, blobs and write-ahead logs, known by their names. Clocks that ran at
+ * another rate keep their drift, because a monotonic clock must not go back. A new process starts with correct clocks.
  *
  * RAFTMQ_CHAOS_SYNCED, if set, names a second mapped file with the synced length of every file that was written. Synced
  * bytes that are overwritten are saved next to it (".undo"). After killing the process, the experiment can therefore
@@ -116,7 +116,7 @@ static int ends_with(const char *name, const char *end) {
     return long_one >= short_one && strcmp(name + long_one - short_one, end) == 0;
 }
 
-/* Whether a descriptor is a file of the database: a write-ahead log, or also a table or blob file. */
+/* Whether a descriptor is a file of the database: a write-ahead log, or also a table, blob or segment file. */
 static int is_data(int fd, int only_logs) {
     char link[32], name[4096];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -126,7 +126,7 @@ static int is_data(int fd, int only_logs) {
     name[size] = 0;
     if (ends_with(name, ".log"))
         return 1;
-    return !only_logs && (ends_with(name, ".sst") || ends_with(name, ".blob"));
+    return !only_logs && (ends_with(name, ".sst") || ends_with(name, ".blob") || ends_with(name, ".seg"));
 }
 
 /* -- what is synced -- */
