@@ -230,7 +230,7 @@ async def test_an_imported_password_works_and_its_hash_does_not(algorithm: str) 
     exchange = ClientExchange(next(iter(MECHANISMS)), "ann", digest.hex())
     challenge, finish = authenticator.begin(next(iter(MECHANISMS)), exchange.first(), "host")
     with pytest.raises(Unauthenticated):
-        finish(exchange.proof(challenge))
+        await finish(exchange.proof(challenge))
 
 
 def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> None:

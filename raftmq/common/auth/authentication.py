@@ -2,6 +2,9 @@
 
 A credential is verified when it is first seen, and then cached until it expires or the users change, so a request costs
 one lookup. Only `TokenVerifier` and `Seeds` do I/O.
+
+An empty password is always wrong, even if it is the one that is stored. Other brokers store it for users who must not
+log in with a password, and such users can be imported.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import hmac
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn, Protocol
@@ -23,7 +26,7 @@ from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
 from raftmq.common.auth.jwt_tokens import TokenVerifier
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
-from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
+from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, is_blank, matches
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, NotReady, Unauthenticated
@@ -57,7 +60,7 @@ class SignedIn:
     """The expiry time, in seconds since the Unix epoch."""
 
 
-Finish = Callable[[bytes], tuple[bytes, SignedIn]]
+Finish = Callable[[bytes], Awaitable[tuple[bytes, SignedIn]]]
 """A function that takes the client's proof and returns the server's signature and the session. It raises
 Unauthenticated, Overloaded or InvalidArgument.
 """
@@ -196,7 +199,8 @@ class Authenticator:
         # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
         async with self._hashing:
             self._limits.check(name, address)
-            if not await asyncio.to_thread(self._password_check(name), password):
+            is_empty = not password.rstrip("\0")  # HMAC pads its key with zero bytes, so they do not change the hash
+            if is_empty or not await asyncio.to_thread(self._password_check(name), password):
                 self._wrong[shown] = version
                 if len(self._wrong) > REMEMBERED:
                     self._wrong.popitem(last=False)
@@ -250,17 +254,18 @@ class Authenticator:
             exchange = ServerExchange(mechanism, first)
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
-        version = self._users().version(exchange.user)
-        challenge = exchange.challenge(self._verifier(exchange.user, mechanism))
-        return challenge, partial(self._finish, exchange, version, address)
+        version, verifier = self._users().version(exchange.user), self._verifier(exchange.user, mechanism)
+        return exchange.challenge(verifier), partial(self._finish, exchange, verifier, version, address)
 
-    def _finish(self, exchange: ServerExchange, version: int, address: str, proof: bytes) -> tuple[bytes, SignedIn]:
+    async def _finish(
+        self, exchange: ServerExchange, verifier: Verifier, version: int, address: str, proof: bytes
+    ) -> tuple[bytes, SignedIn]:
         self._limits.check(exchange.user, address)
         try:
             signature = exchange.finish(proof)
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
-        if signature is None:
+        if signature is None or await asyncio.to_thread(is_blank, verifier):
             self._failed(exchange.user, address)
         self._limits.succeeded(exchange.user, address)
         return signature, self.sign_in(SessionKind.PASSWORD, exchange.user, version)
@@ -292,9 +297,9 @@ class Authenticator:
         Raises Unauthenticated if it is wrong, and the other errors of `identify`.
         """
         authorization = f"Basic {base64.b64encode(credential).decode()}"
+        users = self._users()  # if the user is replaced while the password is hashed, the session must not survive it
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
-        version = self._users().version(caller.name)
-        return self.sign_in(SessionKind.PASSWORD, caller.name, version, lifetime_s=lifetime_s)
+        return self.sign_in(SessionKind.PASSWORD, caller.name, users.version(caller.name), lifetime_s=lifetime_s)
 
     @property
     def accepts_tokens(self) -> bool:

@@ -19,6 +19,7 @@ import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import field
+from functools import lru_cache
 
 from raftmq.common.frozen_dataclass import frozen
 
@@ -78,6 +79,12 @@ def matches(verifier: Verifier, password: str) -> bool:
     """Return whether `password` matches the verifier. This takes some milliseconds by design."""
     client_key, _ = _keys(verifier.mechanism, _salted(verifier.mechanism, password, verifier.salt, verifier.iterations))
     return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
+
+
+@lru_cache(20_000)
+def is_blank(verifier: Verifier) -> bool:
+    """Return whether this is a verifier of the empty password. The first call for each takes some milliseconds."""
+    return matches(verifier, "")
 
 
 def decoy(mechanism: str, user: str, secret: bytes) -> Verifier:

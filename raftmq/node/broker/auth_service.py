@@ -111,7 +111,7 @@ class AccessService:
         else:
             challenge, finish = self._authenticator.begin(first.mechanism, first.data, stream.address)
             await stream.send(access_pb2.LoginResponse(data=challenge))
-            data, signed_in = finish((await _next(requests)).data)
+            data, signed_in = await finish((await _next(requests)).data)
         session = access_pb2.Session(user=signed_in.caller.name, token=signed_in.token)
         session.expires_at.FromSeconds(signed_in.expires_s)
         await stream.send(access_pb2.LoginResponse(data=data, session=session))

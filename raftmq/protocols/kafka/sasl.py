@@ -66,7 +66,7 @@ class SaslHandlers:
                 )
                 return {"auth_bytes": challenge}
             else:
-                response, login = session.login(request.auth_bytes)
+                response, login = await session.login(request.auth_bytes)
         except RaftmqError as error:
             session.mechanism, session.login = "", None
             return _error_response(error.message)

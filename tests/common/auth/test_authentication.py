@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import hashlib
 import math
 from collections.abc import Sequence
 
 import pytest
 
-from raftmq.common.auth import authentication
+from raftmq.common.auth import authentication, rabbitmq_passwords
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.scram import ClientExchange, make_verifiers
 from raftmq.common.auth.sessions import COOKIE_LIFETIME_S, LIFETIME_S, PROVEN_S, SessionKind
@@ -42,11 +44,11 @@ def cluster() -> Cluster:
     return made
 
 
-def sign_in(node: Authenticator, name: str = "billing", password: str = "right", address: str = HERE) -> str:
+async def sign_in(node: Authenticator, name: str = "billing", password: str = "right", address: str = HERE) -> str:
     """The ``authorization`` for later calls."""
     client = ClientExchange("SCRAM-SHA-256", name, password)
     challenge, finish = node.begin("SCRAM-SHA-256", client.first(), address)
-    signature, signed_in = finish(client.proof(challenge))
+    signature, signed_in = await finish(client.proof(challenge))
     client.finish(signature)
     return f"Bearer {signed_in.token}"
 
@@ -61,7 +63,7 @@ def basic(text: str) -> str:
 
 async def test_a_session_holds_at_every_node_until_the_password_changes(cluster: Cluster) -> None:
     first, second = cluster.node(), cluster.node()
-    session = sign_in(first)
+    session = await sign_in(first)
     assert [await name(node, session) for node in (first, second, cluster.node())] == ["billing"] * 3
     cluster.apply(set_user(cluster.image, "stranger", OTHER, b""))
     assert await name(first, session) == "billing"
@@ -87,7 +89,7 @@ async def test_a_session_from_a_password_ends_when_the_password_changes(cluster:
 
 async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_it(cluster: Cluster) -> None:
     node = cluster.node()
-    session = sign_in(node)
+    session = await sign_in(node)
     cluster.apply(delete_user(cluster.image, "billing"))
     with pytest.raises(Unauthenticated, match="deleted"):
         await name(node, session)
@@ -98,9 +100,9 @@ async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_
 
 async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None:
     node, other = cluster.node(), cluster.node()
-    first = sign_in(node)
+    first = await sign_in(node)
     cluster.now += 1
-    second = sign_in(node)
+    second = await sign_in(node)
     assert [await name(one, first) for one in (node, other)] == ["billing"] * 2
     session = node.session(first.removeprefix("Bearer "))
     cluster.apply(end_session(cluster.image, session.name, session.expires_s, int(cluster.now)))
@@ -113,7 +115,7 @@ async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None
 async def test_who_logs_out_and_in_again_at_once_has_a_session(cluster: Cluster) -> None:
     node = cluster.node()
     for _ in range(3):
-        session = sign_in(node)
+        session = await sign_in(node)
         assert await name(node, session) == "billing"
         known = node.session(session.removeprefix("Bearer "))
         cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
@@ -128,13 +130,13 @@ async def test_only_a_new_session_shows_that_its_user_knows_the_password(cluster
 
     in_browser = await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=True, lifetime_s=COOKIE_LIFETIME_S)
     assert await proven_s(f"Bearer {in_browser.token}") == 0
-    assert await proven_s(sign_in(node)) == PROVEN_S
+    assert await proven_s(await sign_in(node)) == PROVEN_S
     assert await proven_s(basic("billing:right")) == math.inf
 
 
 async def test_a_session_expires(cluster: Cluster) -> None:
     node = cluster.node()
-    session = sign_in(node)
+    session = await sign_in(node)
     cluster.now += LIFETIME_S - 1
     assert await name(node, session) == "billing"
     cluster.now += 1
@@ -146,7 +148,7 @@ async def test_a_session_expires(cluster: Cluster) -> None:
 async def test_a_node_that_is_behind_believes_a_session_of_a_new_password(cluster: Cluster) -> None:
     behind, image = cluster.node(), cluster.image
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    session = sign_in(cluster.node(), password="other")
+    session = await sign_in(cluster.node(), password="other")
     cluster.image = image
     assert await name(behind, session) == "billing"
     cluster.image = MetadataImage()
@@ -181,7 +183,7 @@ async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster
     node, told = cluster.node(), set()
     for user, password in (("billing", "wrong"), ("nobody", "wrong")):
         with pytest.raises(Unauthenticated) as error:
-            sign_in(node, user, password)
+            await sign_in(node, user, password)
         told.add(str(error.value))
         with pytest.raises(Unauthenticated) as error:
             await name(node, basic(f"{user}:{password}"))
@@ -193,14 +195,14 @@ async def test_guessing_is_slowed_down_whichever_way_it_comes(cluster: Cluster) 
     node = cluster.node()
     for number in range(5):
         with pytest.raises(Unauthenticated):
-            sign_in(node, password="wrong")
+            await sign_in(node, password="wrong")
         with pytest.raises(Unauthenticated):
             await name(node, basic(f"billing:wrong {number}"))
     with pytest.raises(Overloaded):
-        sign_in(node)
+        await sign_in(node)
     with pytest.raises(Overloaded):
         await name(node, basic("billing:right"))
-    assert sign_in(node, address=THERE)
+    assert await sign_in(node, address=THERE)
 
 
 async def test_an_old_password_that_is_sent_again_and_again_locks_nobody_out(cluster: Cluster) -> None:
@@ -227,9 +229,38 @@ async def test_a_wrong_password_is_noted_whichever_way_it_comes(cluster: Cluster
     node, noted = cluster.node(), []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):
-        sign_in(node, "nobody")
+        await sign_in(node, "nobody")
     with pytest.raises(Unauthenticated):
         await name(node, basic("billing:wrong"), THERE)
     with pytest.raises(Unauthenticated):
         await node.sign_in_by_password(b"billing:wrong", HERE, is_encrypted=True)
     assert noted == [("nobody", HERE), ("billing", THERE), ("billing", HERE)]
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+async def test_an_empty_password_is_wrong_even_if_it_is_stored(cluster: Cluster, is_imported: bool) -> None:
+    imported = rabbitmq_passwords.make_verifiers("sha256", b"salt" + hashlib.sha256(b"salt").digest())
+    cluster.apply(set_user(cluster.image, "machine", imported if is_imported else make_verifiers(""), b""))
+    node, noted = cluster.node(), []
+    node.note_failure = lambda *failure: noted.append(failure)
+    with pytest.raises(Unauthenticated):
+        await sign_in(node, "machine", "")
+    for password in ("", "\0"):
+        with pytest.raises(Unauthenticated):
+            await name(node, basic(f"machine:{password}"))
+    with pytest.raises(Unauthenticated):
+        await node.sign_in_by_password(b"machine:", HERE, is_encrypted=True)
+    assert noted == [("machine", HERE)] * 4
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_a_login_does_not_survive_a_deletion_during_it(cluster: Cluster, is_recreated: bool) -> None:
+    node = cluster.node()
+    login = asyncio.create_task(node.sign_in_by_password(b"billing:right", HERE, is_encrypted=True))
+    await asyncio.sleep(0)  # the password is being hashed
+    cluster.apply(delete_user(cluster.image, "billing"))
+    if is_recreated:
+        cluster.apply(set_user(cluster.image, "billing", OTHER, b""))
+    session = f"Bearer {(await login).token}"
+    with pytest.raises(Unauthenticated):
+        await name(node, session)
