@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 
+from raftmq.common.auth.scram import ScramError, unescaped_name
 from raftmq.errors import Unauthenticated
 
 PLAIN = "PLAIN"
 OAUTHBEARER = "OAUTHBEARER"
 
-_GS2_HEADER = re.compile(r"[ny],(?:a=([^,]*))?,")
-_BEARER = re.compile(r"auth=(?i:bearer) +([\w.~+/=-]+)", re.ASCII)
+_GS2_HEADER = re.compile(rb"[ny],(?:a=([^,]*))?,")
+_BEARER = re.compile(rb"auth=(?i:bearer) +([\w.~+/=-]+)")
 
 
 def parse_plain(message: bytes) -> tuple[bytes, bytes]:
@@ -27,9 +28,12 @@ def parse_plain(message: bytes) -> tuple[bytes, bytes]:
 def parse_oauthbearer(message: bytes) -> tuple[str, str]:
     """Return the bearer token and the user that the client claims to be, which may be empty. SASL extensions are
     ignored. Raise Unauthenticated if the message is malformed."""
-    first, *pairs = message.decode("ascii", "replace").split("\x01")
+    first, *pairs = message.split(b"\x01")
     header = _GS2_HEADER.fullmatch(first)
     tokens = [found[1] for pair in pairs if (found := _BEARER.fullmatch(pair))]
     if header is None or len(tokens) != 1:
         raise Unauthenticated("a SASL OAUTHBEARER message must begin with 'n,' and contain one 'auth=Bearer TOKEN'")
-    return tokens[0], header[1] or ""
+    try:
+        return tokens[0].decode(), unescaped_name(header[1] or b"")
+    except ScramError as error:
+        raise Unauthenticated(str(error)) from None

@@ -16,7 +16,21 @@ def test_the_token_and_the_claimed_user_are_returned():
     assert parse_oauthbearer(b"n,,\x01auth=bearer t\x01\x01") == ("t", "")
 
 
-@pytest.mark.parametrize("message", [b"", b"\x01", b"p=x,,\x01auth=Bearer t\x01\x01", b"n,,\x01auth=Basic t\x01\x01"])
+@pytest.mark.parametrize(("sent", "user"), [("CN=3Da=2CO=3Db", "CN=a,O=b"), ("=3D2C", "=2C"), ("Zoë", "Zoë")])
+def test_the_claimed_user_is_decoded(sent, user):
+    assert parse_oauthbearer(f"n,a={sent},\x01auth=Bearer t\x01\x01".encode()) == ("t", user)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        b"",
+        b"n,a=a=b,\x01auth=Bearer t\x01\x01",
+        b"\x01",
+        b"p=x,,\x01auth=Bearer t\x01\x01",
+        b"n,,\x01auth=Basic t\x01\x01",
+    ],
+)
 def test_a_malformed_message_is_rejected(message):
     with pytest.raises(Unauthenticated):
         parse_oauthbearer(message)

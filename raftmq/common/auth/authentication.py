@@ -23,7 +23,7 @@ from typing import NoReturn, Protocol
 
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
-from raftmq.common.auth.jwt_tokens import TokenVerifier
+from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S, TokenVerifier
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, is_blank, matches
@@ -319,10 +319,12 @@ class Authenticator:
             raise Unauthenticated("the token does not contain a valid user name")
         if claimed_name not in ("", caller.name):
             raise Unauthenticated("signing in on behalf of another user is not supported")
-        return SignedIn(caller, token, int(identity.expires_s))
+        is_overdue = identity.expires_s <= self._clock()  # it was accepted only because clocks may differ
+        return SignedIn(caller, token, identity.expires_s + (CLOCK_SKEW_S if is_overdue else 0))
 
     def remaining_ms(self, signed_in: SignedIn) -> int:
-        return max(0, int((signed_in.expires_s - self._clock()) * 1000))
+        """Return the time until a login expires. It is at least 1, because Kafka's clients take 0 for no limit."""
+        return max(1, int((signed_in.expires_s - self._clock()) * 1000))
 
     def _signing(self, users: UserDirectory) -> SessionSigner:
         if self._signer is None:

@@ -99,7 +99,8 @@ class TokenVerifier:
     async def verify(self, token: str) -> Identity:
         """Verify a token and return its identity.
 
-        Raises Unauthenticated with the reason, or Unavailable if the issuer's keys have never been loaded.
+        Raises Unauthenticated with the reason, or Unavailable if the token's key is unknown and the issuer's keys
+        cannot be loaded.
         """
         import jwt  # slow to import, and needed only where issuers are configured
 
@@ -120,7 +121,7 @@ class TokenVerifier:
         keys = self._keys[issuer.issuer]
         if not keys.of(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
             await self._read_again(issuer, keys)
-        if not keys.found:
+        if not keys.found or (keys.problem and not keys.of(key_id)):
             raise Unavailable(f"the keys of the token's issuer cannot be read: {keys.problem}")
         return keys.of(key_id)
 

@@ -153,8 +153,8 @@ class ServerExchange:
         self._header = header[0]
         self._bare = first[header.end() :]
         found = _attributes(self._bare, "nr")
-        self.user = _unescaped(found["n"])
-        if header[2] and _unescaped(header[2]) != self.user:
+        self.user = unescaped_name(found["n"])
+        if header[2] and unescaped_name(header[2]) != self.user:
             raise ScramError("signing in on behalf of another user is not supported")
         self._nonce = self._clients_nonce = found["r"]
         self._challenge = b""
@@ -240,7 +240,8 @@ def _escaped(name: str) -> bytes:
     return name.replace("=", "=3D").replace(",", "=2C").encode()
 
 
-def _unescaped(name: bytes) -> str:
+def unescaped_name(name: bytes) -> str:
+    """Decode a user name or authorization id, in which "," and "=" are escaped (RFC 5801). Raises ScramError."""
     try:
         text = name.decode()
     except UnicodeDecodeError:

@@ -3,6 +3,9 @@
 Users and passwords are those of the cluster. A login lasts as long as a gRPC session. It ends early if the user is
 deleted or gets a new password, and the connection is then closed. A login with a JSON Web Token lasts until the token
 expires.
+
+Clients treat an authentication error as fatal. So if the node cannot decide now, it closes the connection instead, and
+they try again.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.errors import CloseConnection, ErrorCode
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
 
@@ -58,9 +61,7 @@ class SaslHandlers:
                 token, name = parse_oauthbearer(request.auth_bytes)
                 response, login = b"", await self._authenticator.sign_in_by_token(token, name)
             elif session.login is None:
-                await self._view.until_replayed(CallContext.starting(WAIT_MS, session.caller))
-                # A user who was added a moment ago, through another node, can sign in here at once.
-                await self._view.controller.catch_up(CATCH_UP_MS)
+                await self._until_users_known(session)
                 challenge, session.login = self._authenticator.begin(
                     session.mechanism, request.auth_bytes, session.host
                 )
@@ -69,13 +70,24 @@ class SaslHandlers:
                 response, login = await session.login(request.auth_bytes)
         except RaftmqError as error:
             session.mechanism, session.login = "", None
+            if error.retriable:
+                raise CloseConnection(f"the login cannot be checked now: {error.message}") from None
             return _error_response(error.message)
         session.mechanism, session.login = "", None
         session.caller, session.authorization = login.caller, f"Bearer {login.token}"
         return {"auth_bytes": response, "session_lifetime_ms": self._authenticator.remaining_ms(login)}
 
+    async def _until_users_known(self, session: Session) -> None:
+        """Wait for the current users, so that one who was just added through another node can log in here at once.
+
+        Raises NotReady if this node has just started and has not received them.
+        """
+        await self._view.until_replayed(CallContext.starting(WAIT_MS, session.caller))
+        await self._view.controller.catch_up(CATCH_UP_MS)
+
     async def _by_password(self, message: bytes, session: Session) -> SignedIn:
         credential = b":".join(parse_plain(message))
+        await self._until_users_known(session)
         return await self._authenticator.sign_in_by_password(
             credential, session.host, is_encrypted=session.accepts_passwords
         )

@@ -206,3 +206,15 @@ async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
     with pytest.raises(ValueError, match="https"):
         read_keys(f"http://localhost:{issuer.server_port}/keys")
     assert issuer.asked == ["/keys", "/moved", "/closed"]  # type: ignore[attr-defined]
+
+
+async def test_an_unknown_key_is_a_temporary_failure_while_the_issuer_is_down(tmp_path: Path) -> None:
+    now = [0.0]
+    (keys := tmp_path / "keys").write_bytes(key_set(old=EC))
+    verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, keys)], lambda: now[0])
+    await verifier.verify(token(kid="old"))
+    keys.unlink()
+    now[0] += RETRY_S
+    with pytest.raises(Unavailable):
+        await verifier.verify(token(ED, "EdDSA", kid="new"))
+    assert (await verifier.verify(token(kid="old"))).name == "billing"
