@@ -6,7 +6,7 @@ Every call is authorized, charged to a quota, counted and audited as the same ca
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from copy import copy
 from typing import Any, Self, TypeVar
 
@@ -160,6 +160,7 @@ class ClientContext:
         group: GroupId | None = None,
         patient: bool = True,
         retry: bool = False,
+        on_routed: Callable[[], None] | None = None,
     ) -> ResponseT:
         """Call the broker, and return its response or raise its RaftmqError.
 
@@ -167,7 +168,8 @@ class ClientContext:
 
         `group` is the Raft group whose leader responds: the call fails soon after a leader that hangs is replaced.
         With `patient` false, the call does not wait for an election. With `retry`, it is repeated for up to `within_ms`
-        after the errors that ``should_retry`` accepts, and is counted and audited once.
+        after the errors that ``should_retry`` accepts, and is counted and audited once. Without `retry`, `on_routed`
+        is called when the waits for quotas and metadata are over, right before the request is handled or forwarded.
         """
         name, quotas = method.name, self.calls.quotas
         assert self._grant is None or name in self._grant.methods, f"the grant does not cover {name}"
@@ -175,7 +177,11 @@ class ClientContext:
         principal = self.quota_principal if quotas.active and self.has_quota else None
         if principal is not None:
             await quotas.until_admitted(principal, name, request.ByteSize())
-        call = self._retry(method, request, context, group) if retry else self._attempt(name, request, context, group)
+        call = (
+            self._retry(method, request, context, group)
+            if retry
+            else self._attempt(name, request, context, group, on_routed)
+        )
         activity = self.activity
         source = None if activity is None else activity.begin(request)
         try:
@@ -204,8 +210,15 @@ class ClientContext:
         caller = self.caller if self._grant is None else self._elevated_from
         return authorizer.noted(method.name, request, caller, operation)
 
-    def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
-        call = self.calls.call(name, request, context)
+    def _attempt(
+        self,
+        name: str,
+        request: Any,
+        context: CallContext,
+        group: GroupId | None,
+        on_routed: Callable[[], None] | None = None,
+    ) -> Awaitable[Any]:
+        call = self.calls.call(name, request, context, on_routed)
         if group is None:
             return call
         assert self._leaders is not None, "a context whose calls name a group watches the leaders"

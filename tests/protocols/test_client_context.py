@@ -32,7 +32,7 @@ class FakeBroker:
         self.audited: list[Caller] = []
         self.counted: list[str] = []
 
-    async def call(self, _name: str, _request: Any, call: CallContext) -> None:
+    async def call(self, _name: str, _request: Any, call: CallContext, _on_routed: object) -> None:
         self.callers.append(call.caller)
         if self._failures:
             raise self._failures.pop(0)

@@ -12,6 +12,7 @@
     requests           the types of decoded requests (generated)
     errors             Kafka's error code for each broker error
     records            Produce and ListOffsets, with batch_merging and timestamp_search
+    append_order       keeps the batches of a connection in order while they wait
     unknown_producers  lets a producer that a partition has forgotten resume its sequence
     fetches            Fetch
     transactions       producer ids and transactions; transaction_admin has their admin requests

@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftmq.core.records.batch import HEADER_BYTES
-from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.errors import InvalidArgument, NotReady, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.protocols.kafka.append_order import Turn
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2
 
@@ -53,7 +54,8 @@ class Appends:
         waiting = self._waiting.get(key)
         if waiting is None:
             if not request.records:
-                return _appended(await session.call(rpc_methods.PRODUCE, request, within_ms))
+                async with session.append_order.turn(request.topic, request.partition) as turn:
+                    return await _produce(request, session, within_ms, turn)
             waiting = self._waiting[key] = []
             asyncio.get_running_loop().call_soon(self._begin, key, session)
         append = _Append(request, within_ms, asyncio.get_running_loop().create_future())
@@ -63,8 +65,8 @@ class Appends:
     def _begin(self, key: Key, session: Session) -> None:
         """Start the appends that are buffered for one partition, merging batches where possible.
 
-        Tasks start in creation order, and reach the partition before they first wait. Appends that arrive before that
-        go into the next round.
+        Tasks start in creation order, and ask for the partition's turn before they first wait. Appends that arrive
+        before that go into the next round.
         """
         waiting, self._waiting[key] = self._waiting[key], []
         if not waiting:
@@ -105,19 +107,28 @@ def _joined(appends: Sequence[_Append], max_bytes: int) -> Iterator[list[_Append
 
 
 async def _send(appends: Sequence[_Append], session: Session) -> None:
+    request = appends[0].request
+    try:
+        async with session.append_order.turn(request.topic, request.partition) as turn:
+            await _send_merged(appends, session, turn)
+    except RaftmqError as error:  # from the batch whose turn it was
+        _fail(appends, error)
+
+
+async def _send_merged(appends: Sequence[_Append], session: Session, turn: Turn | None) -> None:
     first = appends[0]
     counts = [len(append.request.records) for append in appends]
     for append in appends[1:]:
         first.request.records.extend(append.request.records)
     try:
-        offset, time_ms = _appended(await session.call(rpc_methods.PRODUCE, first.request, first.within_ms))
+        offset, time_ms = await _produce(first.request, session, first.within_ms, turn)
     except InvalidArgument as error:
         if len(appends) == 1:
             _fail(appends, error)
             return
         del first.request.records[counts[0] :]  # retry separately to find the invalid one
         for append in appends:
-            await _send([append], session)
+            await _send_merged([append], session, None)  # keep the turn, or later batches would come in between
         return
     except Exception as error:  # noqa: BLE001  the waiting caller reports the bug
         _fail(appends, error)
@@ -134,6 +145,13 @@ def _fail(appends: Sequence[_Append], error: Exception) -> None:
             append.response.set_exception(error.copy() if isinstance(error, RaftmqError) else error)
 
 
-def _appended(response: broker_pb2.ProduceResponse) -> Appended:
+async def _produce(request: broker_pb2.ProduceRequest, session: Session, within_ms: int, turn: Turn | None) -> Appended:
+    """Append a batch, and end `turn` as soon as no later batch can overtake it."""
+    try:
+        response = await session.call(rpc_methods.PRODUCE, request, within_ms, on_routed=turn.end if turn else None)
+    except (UnknownTopic, NotReady) as error:
+        if turn is not None:
+            turn.end(error)  # otherwise the batches behind it would wait for the metadata one after another
+        raise
     receipt = response.receipt
     return Appended(receipt.base_offset if receipt.HasField("base_offset") else None, receipt.append_time_ms)

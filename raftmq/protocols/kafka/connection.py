@@ -4,8 +4,8 @@
                           └──> responses are written in the order of their requests
 
 As in Kafka, a request starts when the earlier ones on its connection have completed, so it sees their effects. Only
-Produce requests overlap. An append to a local leader happens before its task first waits, so pipelined batches keep
-their order. A malformed request closes only its own connection.
+Produce requests overlap. They pass the login check in order, and ``append_order`` keeps each partition's batches in
+order from there on. A malformed request closes only its own connection.
 """
 
 from __future__ import annotations

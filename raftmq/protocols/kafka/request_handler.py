@@ -74,7 +74,8 @@ class RequestHandler:
                 # Clients try their newest version first, and then one that this response offers.
                 return _framed(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
             if key not in SIGNING_IN and key != ApiKey.API_VERSIONS:
-                await self._check(session)
+                async with session.checking:
+                    await self._check(session)
                 if not session.is_admitted:
                     raise Unauthenticated(f"the client sent {api.key.name} before authenticating")
             request = await self._read(api, version, frame, at)

@@ -12,6 +12,7 @@ from raftmq.core.metadata.quota import is_client_id
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
+from raftmq.protocols.kafka.append_order import AppendOrder
 
 Address = tuple[str, int]
 Response = Mapping[str, Any]
@@ -58,7 +59,10 @@ class Session(ClientContext):
         """The mechanism of the SASL exchange in progress, if there is one."""
         self.login: Finish | None = None
         """Takes the client's next message in that exchange."""
+        self.checking = asyncio.Lock()
+        """Held while the login is checked for a request. The check may wait, and later requests must not overtake."""
         self.pending_starts = PendingStarts()
+        self.append_order = AppendOrder()
 
     @property
     def quota_principal(self) -> str:

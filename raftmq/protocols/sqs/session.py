@@ -70,12 +70,19 @@ class Session(ClientContext):
     def is_closing(self) -> bool:
         return self.context.is_closing
 
-    def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
+    def _attempt(
+        self,
+        name: str,
+        request: Any,
+        context: CallContext,
+        group: GroupId | None,
+        on_routed: Callable[[], None] | None = None,
+    ) -> Awaitable[Any]:
         """Make one attempt at a broker call. A call to a remote partition leader is watched for a leader change, but a
         call to this node is not.
         """
         is_local = group is not None and self.context.view.local_partitions.leads(group)
-        return super()._attempt(name, request, context, None if is_local else group)
+        return super()._attempt(name, request, context, None if is_local else group, on_routed)
 
     # -- queues ------------------------------------------------------------------------------------------------------
 

@@ -46,7 +46,7 @@ def request(correlation: int, client: bytes, key: ApiKey = ApiKey.API_VERSIONS, 
 
 @asynccontextmanager
 async def listening(
-    node: Node, handlers: Mapping[ApiKey, Handler], budget: MemoryBudget | None = None
+    node: Node, handlers: Mapping[ApiKey, Handler], budget: MemoryBudget | None = None, check: Any = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """A connection to a listener of `node`."""
     server = KafkaServer(
@@ -56,7 +56,7 @@ async def listening(
         connections_max=1,
         budget=budget or MemoryBudget(0),
         counts=CallCounts(),
-        check=AsyncMock(),
+        check=check or AsyncMock(),
     )
     listener = Listener(server, PLAIN_TEXT)
     reader, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
@@ -118,6 +118,26 @@ async def test_a_request_sees_what_those_before_it_have_done() -> None:
             assert struct.unpack_from(">i", await frame(reader)) == (number,)
     assert [key for key, _ in seen] == sent
     assert [others for _, others in seen[:4]] == [0, 1, 0, 0]
+
+
+async def test_no_request_overtakes_one_whose_login_check_waits() -> None:
+    handled: list[int] = []
+    passes = [100, 0, 0, 3, 0]
+
+    async def check(_session: Session) -> None:
+        for _ in range(passes.pop(0)):
+            await asyncio.sleep(0)
+
+    async def produce(request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+        handled.append(request.timeout_ms)
+        return {}
+
+    sent = [request(number, b"", ApiKey.PRODUCE, struct.pack(">hii", 1, number, 0)) for number in range(5)]
+    async with running(1) as (node,), listening(node, {ApiKey.PRODUCE: produce}, check=check) as (reader, writer):
+        writer.write(b"".join(sent))
+        for _ in sent:
+            await frame(reader)
+    assert handled == [0, 1, 2, 3, 4]
 
 
 @asynccontextmanager

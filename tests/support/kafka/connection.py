@@ -45,6 +45,10 @@ class Connection:
         """
         version = APIS[key].last if version is None else version
         self.send(key, version, **fields)
+        return await self.receive(key, version)
+
+    async def receive(self, key: ApiKey, version: int) -> Any:
+        """Return the response to the oldest unanswered request, which has this key and version."""
         data = await self._incoming.readexactly(int.from_bytes(await self._incoming.readexactly(4), "big"))
         response, end = _codec(key, version)[1](data, skip_tags(data, 4) if APIS[key].is_flexible(version) else 4)
         assert end == len(data), f"the response to {key.name} is longer than declared"

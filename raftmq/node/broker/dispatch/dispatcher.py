@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
 from typing import Any
@@ -144,9 +144,18 @@ class CallDispatcher:
         response = await (answer if activity is None else _observed(method, request, answer, activity))
         return response if isinstance(response, bytes) else response.SerializeToString()
 
-    async def _call(self, method: Method, request: Message, data: bytes | None, context: CallContext) -> Answer:
+    async def _call(
+        self,
+        method: Method,
+        request: Message,
+        data: bytes | None,
+        context: CallContext,
+        on_routed: Callable[[], None] | None = None,
+    ) -> Answer:
         """Route and handle `request`. `data` is its serialized form, if available."""
         responders = await self.target(method.name, request, context)
+        if on_routed is not None:
+            on_routed()
         return await self._answer(method, request, data, responders, context)
 
     async def _answer(
@@ -401,10 +410,15 @@ class CallDispatcher:
 
     # -- stream requests and internal calls --------------------------------------------------------------------------
 
-    async def call(self, name: str, request: Message, context: CallContext) -> Any:
-        """Route and handle `request`, and return its response. Raises RaftmqError."""
+    async def call(
+        self, name: str, request: Message, context: CallContext, on_routed: Callable[[], None] | None = None
+    ) -> Any:
+        """Route and handle `request`, and return its response. Raises RaftmqError.
+
+        `on_routed` is called once its destination is known, which may take a wait for metadata.
+        """
         method = self.methods[name]
-        answer = await _in_time(method, context, self._call(method, request, None, context))
+        answer = await _in_time(method, context, self._call(method, request, None, context, on_routed))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:

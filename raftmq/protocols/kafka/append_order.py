@@ -1,0 +1,70 @@
+"""Keeps the pipelined batches of one connection in order while they wait for a quota or for metadata.
+
+Such waits end at unrelated times. So a batch takes its partition's turn before them, and ends the turn when nothing is
+left but the append, which it then reaches without yielding. A free turn is taken without yielding too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from raftmq.errors import RaftmqError
+
+Partition = tuple[str, int]
+Waiting = dict[Partition, deque[asyncio.Future[None]]]
+
+
+class AppendOrder:
+    """The turns of one connection. Each partition's turns are given in the order in which they are requested."""
+
+    def __init__(self) -> None:
+        self._waiting: Waiting = {}
+        """A partition has an entry exactly while its turn is held."""
+
+    def turn(self, topic: str, partition: int) -> Turn:
+        return Turn(self._waiting, (topic, partition))
+
+
+class Turn:
+    """An asynchronous context manager that holds a partition's turn until ``end`` is called or the block is left."""
+
+    __slots__ = ("_is_held", "_partition", "_waiting")
+
+    def __init__(self, waiting: Waiting, partition: Partition) -> None:
+        self._waiting = waiting
+        self._partition = partition
+        self._is_held = False
+
+    async def __aenter__(self) -> Turn:
+        queue = self._waiting.get(self._partition)
+        if queue is None:
+            self._waiting[self._partition] = deque()
+        else:
+            queue.append(given := asyncio.get_running_loop().create_future())
+            try:
+                await given
+            except asyncio.CancelledError:
+                self._is_held = not given.cancelled() and given.exception() is None  # it was given just before
+                self.end()
+                raise
+        self._is_held = True
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.end()
+
+    def end(self, error: RaftmqError | None = None) -> None:
+        """Pass the turn on, if it is still held. With `error`, all batches that wait for it fail with that error."""
+        if not self._is_held:
+            return
+        self._is_held = False
+        queue = self._waiting[self._partition]
+        while queue:
+            if (given := queue.popleft()).cancelled():
+                continue
+            if error is None:
+                given.set_result(None)
+                return
+            given.set_exception(error.copy())
+        del self._waiting[self._partition]
