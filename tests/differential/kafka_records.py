@@ -26,7 +26,7 @@ class Producer:
 def write_batch(
     records: Sequence[Record], codec: str, producer: Producer, sequence: int, *, transactional: bool
 ) -> bytes:
-    builder = DefaultRecordBatchBuilder(2, CODECS[codec], transactional, producer.id, producer.epoch, sequence, 2**20)
+    builder = DefaultRecordBatchBuilder(2, CODECS[codec], transactional, producer.id, producer.epoch, sequence, 2**24)
     for offset, record in enumerate(records):
         assert builder.append(offset, *record)
     return bytes(builder.build())

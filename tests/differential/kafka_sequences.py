@@ -47,6 +47,17 @@ CONFIG_VALUES = {
     "leader.replication.throttled.replicas": ["0:1", "0:1,1:1"],
     "no.such.config": ["1"],
 }
+COMPRESSIBLE = [b"reading," * 700, b"reading," * 200_000]
+"""Values that exceed a size limit in `DATA_CONFIGS`, or the default one, unless they are compressed."""
+COPIED_HEADERS: list[tuple[str, bytes | None]] = [
+    ("sqs:id", b"0b1f5e0c-6f0d-4c1e-a3d2-5a1c9e7b2d44"),
+    ("sqs:seal", b"sum:0123456789abcdef"),
+    ("amqp:properties", b'{"exchange":"orders"}'),
+    ("raftmq-routing-key", b"eu.new"),
+    ("raftmq-dead-letter-topic", b"orders"),
+]
+"""Headers of raftmq's other protocols, which a stream processor copies from its input. Kafka's clients must get them
+back like any others."""
 
 
 class Step(NamedTuple):
@@ -92,10 +103,12 @@ def _timestamp(rng: Random) -> int:
 
 def _record(rng: Random) -> Record:
     headers = [(rng.choice(["a", "a", "", "Grüße"]), rng.choice([None, b"", b"1"])) for _ in range(rng.randrange(3))]
+    if rng.random() < 0.3:
+        headers += rng.sample(COPIED_HEADERS, rng.randint(1, len(COPIED_HEADERS)))
     return Record(
         _timestamp(rng),
         rng.choices([None, b"", rng.randbytes(2)], [1, 1, 10])[0],
-        rng.choices([None, b"", rng.randbytes(8), rng.randbytes(3_000)], [2, 2, 20, 1])[0],
+        rng.choices([None, b"", rng.randbytes(8), rng.randbytes(3_000), *COMPRESSIBLE], [2, 2, 20, 1, 1, 0.3])[0],
         headers if rng.random() < 0.3 else [],
     )
 

@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.feature_gates import KAFKA, KAFKA_NULLS
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_TRANSACTIONAL, TIMESTAMP_MAX_MS, open_record_set, open_records, seal_batch
+from raftmq.core.records.batch import (
+    FLAG_TRANSACTIONAL,
+    HEADER_BYTES,
+    TIMESTAMP_MAX_MS,
+    open_record_set,
+    open_records,
+    seal_batch,
+)
 from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError, UnknownProducer
 from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
@@ -137,13 +144,14 @@ class RecordHandlers:
         all nodes support Kafka's.
 
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
-        others.
+        others. The topic's size limit applies to the batch as it was sent, so they must be small in both forms.
         """
-        header = batch.header
-        is_small = header.count <= FEW and len(batch.records) <= FEW_BYTES
+        header, topic = batch.header, self._view.controller.image.topics.get(produce.topic)
+        small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
+        is_small = header.count <= FEW and kafka_batch.length(batch.records) <= small_bytes
         if is_small and not header.producer_id and not header.flags:
             records = open_records(header, batch.records)
-            if all(map(_is_plain, records)):
+            if all(map(_is_plain, records)) and types_pb2.RecordSet(records=records).ByteSize() <= small_bytes:
                 produce.records.extend(records)
                 return
         cluster_version = self._view.controller.image.cluster_version

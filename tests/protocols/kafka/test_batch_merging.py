@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from raftmq.common.ids import NodeId
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.batch_merging import Appended, Appends
+from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.produce_handlers import RecordHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2, types_pb2
@@ -109,3 +112,21 @@ async def test_a_request_for_one_partition_overtakes_none_for_several(
         for number, partitions in enumerate([(0, 2), (0,), (0,), (2, 0), (0,)]):
             requests.create_task(produce(number, *partitions))
     assert await stored(connection.node) == [b"0", b"1", b"2", b"3", b"4"]
+
+
+@pytest.mark.parametrize(("topic", "size"), [("orders", 1_700_000), ("single", 10_000)])
+async def test_the_size_limit_applies_to_the_compressed_batch(
+    connection: SimpleNamespace, topic: str, size: int
+) -> None:
+    cluster = connection.node.cluster
+    cluster.image = replace(cluster.image, cluster_version=CLUSTER_VERSION)
+    handlers = RecordHandlers(MetadataView(connection.node.host, cluster, FakeQueues()))
+
+    async def error_code(codec: str) -> int:
+        data = [SimpleNamespace(index=0, records=batch_of(codec, records=[(None, b"x" * size, [])]))]
+        topics = [SimpleNamespace(name=topic, partition_data=data)]
+        request = SimpleNamespace(transactional_id=None, acks=-1, timeout_ms=5_000, topic_data=topics)
+        response = await handlers.produce(request, 9, connection.session)
+        return response["responses"][0]["partition_responses"][0].get("error_code", ErrorCode.NONE)
+
+    assert [await error_code("zstd"), await error_code("none")] == [ErrorCode.NONE, ErrorCode.MESSAGE_TOO_LARGE]
