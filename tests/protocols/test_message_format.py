@@ -188,6 +188,23 @@ def test_an_sqs_id_is_the_amqp_message_id() -> None:
     assert envelope_of(record, "queue").properties["message_id"] == b"id-7"
 
 
+@pytest.mark.parametrize("seals", [NO_SEALS, Seals(b"secret"), Seals(b"secret", 1)])
+@given(values=st.lists(st.binary(max_size=4), min_size=2, max_size=4, unique=True))
+def test_records_with_copied_headers_have_their_own_ids(seals: Seals, values: list[bytes]) -> None:
+    original = record_of(Message(values[0], None, [(record_mapping.ID, b"id-7")]))
+    seals.add(SQS_SEAL, original)
+    copies = [types_pb2.Record(value=value, headers=original.headers) for value in values[1:]]
+    by_amqp = published(envelope_of(original, "queue"))
+    ids = [
+        record_mapping.message_id(record, record_mapping.system_headers(record, seals, 5), b"topic", 0, offset)
+        for offset, record in enumerate([original, *copies, by_amqp])
+    ]
+    assert ids[0] == "id-7"
+    assert len(set(ids)) == len(ids)
+    assert envelope_of(original, "queue").properties["message_id"] == b"id-7"
+    assert not any("message_id" in envelope_of(copy, "queue").properties for copy in copies)
+
+
 def test_a_changed_attribute_loses_a_type_that_it_no_longer_has() -> None:
     record = types_pb2.Record()
     record_mapping.add_attributes(record, {"size": ("Number", b"43")})

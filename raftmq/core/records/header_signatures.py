@@ -11,12 +11,17 @@ record trusts the header only if the seal is valid.
   write an exact copy of it, but cannot change it.
 - Records from before seals were required have none, and are trusted. Their append time identifies them, and only a
   partition leader can set that.
+
+A program that derives records from an SQS message often copies its headers, and with them its id. To notice that in
+every cluster, with or without a secret, an SQS seal is preceded by a *checksum* of the same content. It has the seal's
+name, so earlier releases hide it from their clients too.
 """
 
 from __future__ import annotations
 
 import hmac
 from dataclasses import field
+from hashlib import blake2b
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.headers import DEAD_LETTER_PREFIX, ROUTING_KEY, headers_of
@@ -27,6 +32,7 @@ AMQP_SEAL = "amqp:seal"
 DEAD_LETTER_SEAL = DEAD_LETTER_PREFIX + "seal"
 SEAL_HEADERS = frozenset((SQS_SEAL, AMQP_SEAL, DEAD_LETTER_SEAL))
 _DIGITS = 32
+_CHECKSUM = b"sum:"
 
 
 @frozen
@@ -42,6 +48,8 @@ class Seals:
 
     def add(self, name: str, record: types_pb2.Record) -> None:
         """Sign a record by adding the HMAC signature header `name`. The record must otherwise be complete."""
+        if name == SQS_SEAL:
+            record.headers.add(name=name, value=_checksum(record))
         if self.secret:
             record.headers.add(name=name, value=self._seal(name, record))
 
@@ -53,14 +61,28 @@ class Seals:
         return bool(found) and hmac.compare_digest(found[-1], self._seal(name, record))
 
     def _seal(self, name: str, record: types_pb2.Record) -> bytes:
-        parts = [b"record seal", name.encode(), b"%d%d" % (record.HasField("key"), record.HasField("value"))]
-        parts += [record.key, record.value]
-        for header, value in headers_of(record):
-            is_rewritten = header == ROUTING_KEY or header.startswith(DEAD_LETTER_PREFIX)  # in a dead-letter copy
-            if header not in SEAL_HEADERS and (name == DEAD_LETTER_SEAL or not is_rewritten):
-                parts += [header.encode(), value]
-        message = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
-        return hmac.digest(self.secret, message, "sha256").hex()[:_DIGITS].encode()
+        return hmac.digest(self.secret, _content(name, record), "sha256").hex()[:_DIGITS].encode()
+
+
+def is_altered_copy(record: types_pb2.Record) -> bool:
+    """Return whether a record has the checksum of an SQS message, but not that message's content."""
+    found = [one.value for one in record.headers if one.name == SQS_SEAL and one.value.startswith(_CHECKSUM)]
+    return bool(found) and found[-1] != _checksum(record)
+
+
+def _checksum(record: types_pb2.Record) -> bytes:
+    return _CHECKSUM + blake2b(_content(SQS_SEAL, record), digest_size=8).hexdigest().encode()
+
+
+def _content(name: str, record: types_pb2.Record) -> bytes:
+    """Serialize what the seal `name` covers."""
+    parts = [b"record seal", name.encode(), b"%d%d" % (record.HasField("key"), record.HasField("value"))]
+    parts += [record.key, record.value]
+    for header, value in headers_of(record):
+        is_rewritten = header == ROUTING_KEY or header.startswith(DEAD_LETTER_PREFIX)  # in a dead-letter copy
+        if header not in SEAL_HEADERS and (name == DEAD_LETTER_SEAL or not is_rewritten):
+            parts += [header.encode(), value]
+    return b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
 
 NO_SEALS = Seals()

@@ -23,6 +23,8 @@ LAST_DEATH_QUEUE = "x-last-death-queue"
 """This header names the AMQP queue that a dead letter came from."""
 DEATH_VALID_IN = "x-raftmq-death-valid-in"
 """This header names the topic to which a node has sent an AMQP dead letter. It is empty if a client published it."""
+AMQP_PROPERTIES = "amqp:properties"
+"""This header holds the parts of an AMQP message that have no header of their own."""
 LEGACY_AMQP_ENVELOPE = "amqp"
 """Before cluster version 13, this is the first header of every record that an AMQP client published."""
 

@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
+from raftmq.core.records.headers import AMQP_PROPERTIES
 from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.message_envelope import SMALL_BYTES, Properties
 
-LAYOUT = "amqp:properties"
+LAYOUT = AMQP_PROPERTIES
 KEY = "raftmq-key"
 """The message header that carries the record's key."""
 PROPERTY_HEADERS = {

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, PRIORITY_MAX, TIMESTAMP_MAX_MS
-from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, Seals
+from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, Seals, is_altered_copy
 from raftmq.core.records.headers import (
     DEATH_VALID_IN,
     OTHER_HEADERS,
@@ -179,6 +179,9 @@ def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, a
     size = sum([len(name) + len(value) + 8 for name, value in headers], len(key or b""))
     convert = _cached_envelope if size <= SMALL_BYTES else _envelope
     envelope = convert(headers, key, not record.HasField("value"), queue, record.timestamp_ms // 1000, record.priority)
+    message_id = envelope.properties.get("message_id")
+    if message_id is not None and (SQS_ID, message_id) in headers and is_altered_copy(record):
+        envelope = envelope.changed(message_id=None)
     user = envelope.properties.get("user_id")
     if user is None or seals.vouch_for(AMQP_SEAL, record, append_time_ms):
         return envelope

@@ -19,8 +19,9 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5, sha256
 
 from raftmq.core.records.batch import HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX
-from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals
+from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals, is_altered_copy
 from raftmq.core.records.headers import (
+    AMQP_PROPERTIES,
     DEAD_LETTER_PREFIX,
     LEGACY_AMQP_ENVELOPE,
     OTHER_HEADERS,
@@ -60,6 +61,7 @@ _RESERVED = re.compile(rf"(?i:aws\.|amazon\.)|{DEAD_LETTER_PREFIX}|\.|.*\.\.|.*\
 _TYPE = re.compile(r"(String|Number|Binary)(\.[\x20-\x7e]{1,249})?")
 _NUMBER = re.compile(r"[+-]?([0-9]{1,200}(\.[0-9]{0,200})?|\.[0-9]{1,200})([eE][+-]?[0-9]{1,3})?")
 _SEALED = (ID, ORIGIN, SENDER, DEDUPLICATION_ID)
+_IDENTITY = (ID, ORIGIN, DEDUPLICATION_ID)
 _PLACE = (DEAD_LETTER_PREFIX + "partition", DEAD_LETTER_PREFIX + "offset")
 _GROUP_ID_MAX = 128
 
@@ -238,14 +240,23 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
 
 def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
     """Return the record headers that hold SQS system attributes. Those that only the broker may write are omitted
-    unless the record has a valid broker signature.
+    unless the record has a valid broker signature, and those that identify a message also if they were copied from
+    another one.
     """
     found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
     if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
         found = {name: value for name, value in found.items() if name not in _SEALED}
+    if not found.keys().isdisjoint(_IDENTITY) and _has_copied_headers(record):
+        found = {name: value for name, value in found.items() if name not in _IDENTITY}
     if SOURCE in found and not seals.vouch_for(DEAD_LETTER_SEAL, record, append_time_ms):
         del found[SOURCE]
     return found
+
+
+def _has_copied_headers(record: types_pb2.Record) -> bool:
+    names = {header.name for header in record.headers}
+    # AMQP consumers never get the checksum, so what they publish again has none.
+    return is_altered_copy(record) if SQS_SEAL in names else AMQP_PROPERTIES in names
 
 
 def message_id(
