@@ -482,12 +482,17 @@ def test_kafkas_admin_client_manages_users_and_acls_with_a_token(home: Home) -> 
         (ScramMechanism.SCRAM_SHA_512, 8_192)
     ]
 
+    ledger = (ResourceType.TOPIC, "ledger.", ResourcePatternType.PREFIXED)
+
     def binding(host: str) -> AclBinding:
-        resource = (ResourceType.TOPIC, "ledger.", ResourcePatternType.PREFIXED)
-        return AclBinding(*resource, "User:clerk", host, AclOperation.WRITE, AclPermissionType.ALLOW)
+        return AclBinding(*ledger, "User:clerk", host, AclOperation.WRITE, AclPermissionType.ALLOW)
 
     with pytest.raises(KafkaException, match="the host must be"):
         results(admin.create_acls([binding("10.0.0.1")]))
+    subject = AclBinding(*ledger, "User:CN=clerk,O=x", "*", AclOperation.WRITE, AclPermissionType.DENY)
+    with pytest.raises(KafkaException, match="common name"):
+        results(admin.create_acls([subject]))
+    assert home.run("acl", "deny", "admin", "write", "--topic", "ledger.eu").returncode == 2
     results(admin.create_acls([binding("*")]))
     anything = (ResourceType.ANY, None, ResourcePatternType.ANY)
     of_clerk = AclBindingFilter(*anything, "User:clerk", None, AclOperation.ANY, AclPermissionType.ANY)

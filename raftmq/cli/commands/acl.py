@@ -118,10 +118,17 @@ async def deny(
     resources: Resources,
     as_json: JsonOption = False,
 ) -> None:
-    """Deny operations to a user, even if other ACLs allow them. This does not affect the administrators in
+    """Deny operations to a user, even if other ACLs allow them. Nothing can be denied to the administrators in
     cluster.yml."""
     words = _operations(operations)
-    await _add(target, [AccessRule(user, *of, deny=words) for of in resources.named()], as_json=as_json)
+    rules = [AccessRule(user, *of, deny=words) for of in resources.named()]
+    async with target.client() as client:
+        if user in (await client.admin.list_rules(user)).administrators:
+            raise typer.BadParameter(
+                f"ACLs do not apply to {user}: first remove the name from 'permissions.administrators' in cluster.yml",
+                param_hint="USER",
+            )
+        _show(await client.admin.add_rules(rules), as_json=as_json)
 
 
 @app.command()

@@ -88,6 +88,14 @@ class Resource(IntEnum):
 
 BASIC_RESOURCES = (Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE, Resource.CLUSTER)
 """The resources that every cluster version knows. Their permissions include all that BINDING can allow."""
+CHECKED_OPERATIONS: Mapping[Resource, int] = {
+    Resource.TOPIC: ALL_OPERATIONS,
+    Resource.GROUP: Operation.READ | Operation.ALTER | Operation.DELETE | Operation.DESCRIBE,
+    Resource.EXCHANGE: ALL_OPERATIONS & ~Operation.READ.value,
+    Resource.CLUSTER: Operation.WRITE | Operation.ALTER | Operation.DESCRIBE,
+    Resource.BINDING: Operation.READ | Operation.WRITE,
+}
+"""The operations that some request needs on each kind of resource."""
 
 
 @frozen

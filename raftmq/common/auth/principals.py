@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import field
 from enum import Enum
@@ -18,6 +19,8 @@ NO_USER_IN_CERTIFICATE = (
     "the client certificate has no common name that is a valid user name; to identify clients by a subject alternative "
     "name, set 'tls.user_name_from'"
 )
+_SUBJECT = re.compile(r"(?i:CN|OU|O|L|ST|C|DC|UID|STREET|SERIALNUMBER|EMAILADDRESS)=|[0-9]+(\.[0-9]+)+=")
+"""Matches the first attribute of a distinguished name (RFC 4514)."""
 
 
 class CallerKind(Enum):
@@ -98,4 +101,16 @@ def user_name_problem(name: str) -> str:
         return "'*' is reserved, and means all users"
     if not name.isprintable() or name != name.strip():
         return "a user name cannot contain control characters, or start or end with a space"
+    return ""
+
+
+def foreign_name_problem(name: str) -> str:
+    """Return what to write instead if `name` is how Kafka spells a principal, and otherwise "".
+
+    No certificate, password or access key has such a user, so a rule or a quota for it would silently do nothing.
+    """
+    if name.startswith("User:"):
+        return "a user name has no prefix 'User:' in raftmq"
+    if _SUBJECT.match(name):
+        return "a certificate's user is its common name, not its whole subject: for 'CN=billing,O=x', use 'billing'"
     return ""

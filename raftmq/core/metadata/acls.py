@@ -11,8 +11,19 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.acl_rules import ALL_OPERATIONS, ANY_NAME, EVERYONE, Resource, Rule, Rules, is_group_name
-from raftmq.common.auth.principals import user_name_problem
+from raftmq.common.auth.acl_rules import (
+    ALL_OPERATIONS,
+    ANY_NAME,
+    CHECKED_OPERATIONS,
+    EVERYONE,
+    Resource,
+    Rule,
+    Rules,
+    is_group_name,
+    is_own,
+    names,
+)
+from raftmq.common.auth.principals import foreign_name_problem, user_name_problem
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, PreconditionFailed
 
@@ -35,13 +46,19 @@ class RulesSet:
     rules: tuple[Rule, ...]
 
 
-def add_rules(image: MetadataImage, added: Iterable[Rule]) -> Sequence[RulesSet]:
+def add_rules(image: MetadataImage, added: Iterable[Rule], *, has_token_users: bool = False) -> Sequence[RulesSet]:
     """Return the events that add the permissions and denials in `added` to the existing ACL rules.
 
     Raises InvalidArgument, which names the field of ``raftmq.v1.AddRulesRequest``, or PreconditionFailed if there would
-    be more than `RULES_MAX` rules.
+    be more than `RULES_MAX` rules. A rule that can never match is rejected, unless an earlier release has stored it
+    already. `has_token_users` is passed to ``check_can_match``.
     """
+    added = list(added)
     changes = _changes(image.rules, added, operator.or_)
+    for position, rule in enumerate(added):
+        known = _known(image.rules, rule)
+        if rule.allow & ~known.allow or rule.deny & ~known.deny:
+            check_can_match(rule, f"rules[{position}]", has_token_users=has_token_users)
     count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
     new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
     if new and count + new > RULES_MAX:
@@ -85,6 +102,27 @@ def check_rule(rule: Rule, field: str) -> None:
     if not 0 < rule.allow | rule.deny <= ALL_OPERATIONS:
         raise InvalidArgument(
             "a rule must allow or deny at least one operation, and only known operations", field=f"{field}.allow"
+        )
+
+
+def check_can_match(rule: Rule, field: str, *, has_token_users: bool = False) -> None:
+    """Raise InvalidArgument if a valid rule would never affect a request, so that nobody relies on it.
+
+    `has_token_users` says that token issuers are configured, who may give their users any names.
+    """
+    if not has_token_users and (problem := foreign_name_problem(rule.user)):
+        raise InvalidArgument(problem, field=f"{field}.user")
+    if rule.resource is Resource.TOPIC and is_own(rule.name):
+        raise InvalidArgument(
+            "ACL rules do not apply to internal topics, which users with 'describe' on the cluster may see",
+            field=f"{field}.name",
+        )
+    checked = CHECKED_OPERATIONS[rule.resource]
+    if not rule.allow and not rule.deny & checked:  # any permission has the effect of allowing `describe`
+        raise InvalidArgument(
+            f"denying {', '.join(names(rule.deny))} would have no effect, because the operations on this "
+            f"{rule.resource.name.lower()} are {', '.join(names(checked))}",
+            field=f"{field}.deny",
         )
 
 

@@ -212,7 +212,8 @@ class AccessService:
 
     async def add_rules(self, request: rules_pb2.AddRulesRequest, context: CallContext) -> rules_pb2.AddRulesResponse:
         rules = _rules_of(request)
-        await self._view.decide(lambda image: add_rules(image, rules), context)
+        has_token_users = self._authenticator.accepts_tokens
+        await self._view.decide(lambda image: add_rules(image, rules, has_token_users=has_token_users), context)
         return rules_pb2.AddRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
 
     async def remove_rules(

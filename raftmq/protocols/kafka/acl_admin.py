@@ -16,6 +16,7 @@ from raftmq.protocols.kafka.acl_mapping import (
     AclBinding,
     bindings_of,
     check_creation,
+    check_enforced,
     matches,
     needs_no_rule,
     rule_of,
@@ -61,6 +62,8 @@ class AclHandlers:
         creations = request.creations or ()
         if session.calls.authorizer is None:
             return {"results": [_NOT_ENFORCED] * len(creations)}
+        may_list = session.may(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())  # others must not learn the names
+        administrators = session.calls.authorizer.permissions.administrators if may_list else ()
         results: list[Response] = [{}] * len(creations)
         rules: dict[int, Rule] = {}
         async for position, creation in in_turn(enumerate(creations)):
@@ -68,7 +71,8 @@ class AclHandlers:
             try:
                 check_creation(binding)
                 if not needs_no_rule(binding):
-                    rules[position] = rule_of(binding)
+                    check_enforced(rule := rule_of(binding), administrators)
+                    rules[position] = rule
             except InvalidArgument as error:
                 results[position] = admin_error(error)
         positions = list(rules)

@@ -13,12 +13,12 @@ A binding that raftmq would not enforce as written, such as one for a single hos
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.common.auth.acl_rules import ALL_OPERATIONS, ANY_NAME, Operation, Resource, Rule
-from raftmq.core.metadata.acls import check_rule
+from raftmq.core.metadata.acls import check_can_match, check_rule
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.kafka.authorized_operations import AclOperation
 
@@ -30,6 +30,8 @@ ANY = 1
 ANY_HOST = "*"
 CLUSTER_NAME = "kafka-cluster"
 USER_PREFIX = "User:"
+ANONYMOUS_USER = "ANONYMOUS"
+"""Kafka's name for clients that have not authenticated."""
 
 
 class ResourceType(IntEnum):
@@ -117,6 +119,18 @@ def check_creation(binding: AclBinding) -> None:
     """Raise InvalidArgument for an ACL that has an effect in Kafka but none in raftmq: Create on the cluster."""
     if (binding.resource_type, binding.operation) == (ResourceType.CLUSTER, AclOperation.CREATE):
         raise InvalidArgument("Create on the cluster has no effect in raftmq: use Create on the topic '*' instead")
+
+
+def check_enforced(rule: Rule, administrators: Collection[str]) -> None:
+    """Raise InvalidArgument for a new rule that would never match the clients that its Kafka ACL means.
+
+    A certificate's subject is rejected even if a token could name such a user, because it is Kafka's default principal.
+    """
+    check_can_match(rule, "acl")
+    if rule.user == ANONYMOUS_USER and rule.allow:
+        raise InvalidArgument("raftmq allows nothing to clients that have not authenticated")
+    if rule.user in administrators and rule.deny:
+        raise InvalidArgument(f"ACLs do not apply to {rule.user}, who is an administrator in cluster.yml")
 
 
 def rule_of(binding: AclBinding) -> Rule:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftmq.common.auth.principals import foreign_name_problem
 from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
 from raftmq.node.broker import rpc_methods
@@ -69,7 +70,8 @@ class QuotaHandlers:
             entity = [{"entity_type": part.entity_type, "entity_name": part.entity_name} for part in entry.entity or ()]
             try:
                 session.authorize(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest())
-                name = _name_of(entry.entity or (), _entity_types(session))
+                is_set = not all(change.remove for change in entry.ops or ())
+                name = _name_of(entry.entity or (), _entity_types(session), is_set=is_set)
                 if quotas is None:
                     quotas = await self._quotas(session)
                 quota = _changed(quotas.get(name) or admin_pb2.Quota(client_id=name), entry.ops or ())
@@ -98,13 +100,20 @@ def _values_of(quota: admin_pb2.Quota) -> list[Response]:
     return [{"key": key, "value": rate} for key, field in RATES.items() if (rate := getattr(quota, field))]
 
 
-def _name_of(entity: Sequence[request_types.AlterClientQuotasEntryEntity], types: Sequence[str]) -> str:
-    """Return the name under which the entity's quota is stored. Raises InvalidArgument."""
+def _name_of(
+    entity: Sequence[request_types.AlterClientQuotasEntryEntity], types: Sequence[str], *, is_set: bool
+) -> str:
+    """Return the name under which the entity's quota is stored. Raises InvalidArgument.
+
+    `is_set` says that a rate is being set. A quota that can never match may still be removed.
+    """
     if len(entity) != 1 or entity[0].entity_type not in types:
         raise InvalidArgument(f"in this cluster, a quota must be for exactly one {' or '.join(types)}")
     name = entity[0].entity_name
     if name is not None and not is_client_id(name):
         raise InvalidArgument("the name must have 1 to 128 printable ASCII characters and no spaces")
+    if entity[0].entity_type == USER and is_set and (problem := foreign_name_problem(name or "")):
+        raise InvalidArgument(problem)
     return name or DEFAULT
 
 

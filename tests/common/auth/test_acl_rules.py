@@ -8,6 +8,8 @@ import pytest
 
 from raftmq.common.auth.acl_rules import (
     ALL_OPERATIONS,
+    BASIC_RESOURCES,
+    CHECKED_OPERATIONS,
     Operation,
     Resource,
     Rule,
@@ -23,6 +25,7 @@ from raftmq.core.metadata import acls
 from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.node.broker.security.authorizer import NEEDS
 
 READ, WRITE, CREATE, DESCRIBE = (
     int(operation) for operation in (Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE)
@@ -177,3 +180,35 @@ def test_operations_in_words() -> None:
 @pytest.mark.parametrize("name", ["team/billing", "prices@eu", "daily report", "büro", "shop:*", "*"])
 def test_rules_name_groups_as_kafkas_clients_call_them(name: str) -> None:
     assert add_rules(MetadataImage(), [Rule("a", GROUP, name, READ)])
+
+
+@pytest.mark.parametrize(
+    ("rule", "field"),
+    [
+        (Rule("CN=billing,O=x", TOPIC, "orders", deny=READ), "user"),
+        (Rule("ou=payments, cn=billing", TOPIC, "orders", READ), "user"),
+        (Rule("User:billing", TOPIC, "orders", deny=READ), "user"),
+        (Rule("billing", TOPIC, "__groups", deny=DESCRIBE), "name"),
+        (Rule("billing", TOPIC, "__raftmq*", READ), "name"),
+        (Rule("billing", Resource.EXCHANGE, "events", deny=READ), "deny"),
+        (Rule("billing", Resource.GROUP, "*", deny=WRITE | CREATE), "deny"),
+    ],
+)
+def test_a_rule_that_can_never_match_is_rejected_unless_it_is_stored(rule: Rule, field: str) -> None:
+    with pytest.raises(InvalidArgument) as caught:
+        add_rules(MetadataImage(), [rule])
+    assert caught.value.field == f"rules[0].{field}"
+    stored = MetadataImage().replay(RulesSet((rule,)))
+    assert add_rules(stored, [rule]) == []
+    assert remove_rules(stored, [rule]) == [RulesSet((Rule(*rule.key),))]
+
+
+def test_a_token_may_name_a_user_like_a_subject() -> None:
+    rule = Rule("CN=billing,O=x", TOPIC, "orders", deny=READ)
+    assert add_rules(MetadataImage(), [rule], has_token_users=True) == [RulesSet((rule,))]
+
+
+@pytest.mark.parametrize("resource", BASIC_RESOURCES)
+def test_the_checked_operations_are_those_that_methods_need(resource: Resource) -> None:
+    needed = {need.operation for needs in NEEDS.values() for need in needs or () if need.resource is resource}
+    assert sum(needed) == CHECKED_OPERATIONS[resource]

@@ -1,5 +1,6 @@
 """Kafka's ACL bindings and raftmq's rules mean the same, or the binding is rejected."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from raftmq.protocols.kafka.acl_mapping import (
     PermissionType,
     ResourceType,
     bindings_of,
+    check_enforced,
     matches,
     rule_of,
 )
@@ -88,3 +90,19 @@ def test_filters_match_names_as_in_kafka(pattern_type, name, expected):
         permission_type=ANY,
     )
     assert {one.resource_name for rule in rules for one in bindings_of(rule) if matches(wanted, one)} == expected
+
+
+@pytest.mark.parametrize(
+    ("principal", "rejected"),
+    [
+        ("User:CN=billing,O=x", set(PermissionType)),
+        ("User:ANONYMOUS", {PermissionType.ALLOW}),
+        ("User:admin", {PermissionType.DENY}),
+        ("User:billing", set()),
+    ],
+)
+def test_a_principal_that_would_never_match_is_rejected(principal, rejected):
+    for permission in PermissionType:
+        rule = rule_of(READ._replace(principal=principal, permission_type=permission))
+        with pytest.raises(InvalidArgument) if permission in rejected else nullcontext():
+            check_enforced(rule, ["admin"])

@@ -126,3 +126,13 @@ def test_a_reassignment_can_be_cancelled(cluster):
             assert await replicas_when_done(kafka, "kept") == [1, 2]
 
     cluster.run(scenario())
+
+
+def test_a_quota_for_a_certificate_subject_can_only_be_removed(cluster):
+    async def scenario():
+        async with cluster.kafka_requests(1) as kafka:
+            for rate, code in ((1_000, ErrorCode.INVALID_REQUEST), (None, ErrorCode.NONE)):
+                result = await alter_quota(kafka, "CN=billing,O=x", entity_type="user", producer_byte_rate=rate)
+                assert result.error_code == code
+
+    cluster.run(scenario())
