@@ -28,6 +28,8 @@ DATA_CONFIGS: list[dict[str, str]] = [
     {"cleanup.policy": "compact", "min.compaction.lag.ms": str(30 * YEAR_MS)},
     {"max.message.bytes": "2000"},
 ]
+ONE_SEGMENT = {"segment.ms": str(100 * YEAR_MS)}
+"""Kafka's search by timestamp finds nothing if it begins in a segment whose records were all deleted."""
 CONFIG_VALUES = {
     "retention.ms": ["-1", "0", "1", "604800000", str(2**63 - 1), "soon"],
     "retention.bytes": ["-1", "0", "1048576", str(2**63 - 1)],
@@ -83,7 +85,7 @@ def sequence(seed: int) -> list[Step]:
     """Return the steps for a seed. The last ones read everything that the others have left."""
     rng = Random(seed)
     weights = [weight * rng.choice([0.2, 1, 1, 3]) for weight in _MAKERS.values()]  # each sequence has its own focus
-    steps = [step("create_topic", topic="data", partitions=2, configs=rng.choice(DATA_CONFIGS))]
+    steps = [step("create_topic", topic="data", partitions=2, configs=rng.choice(DATA_CONFIGS) | ONE_SEGMENT)]
     steps += [make(rng) for make in rng.choices(list(_MAKERS), weights, k=STEPS)]
     steps += [step("fetch", partition=number, offset=None, committed=True) for number in (0, 1)]
     return [*steps, step("fetch_offsets", partitions=None, stable=False)]
