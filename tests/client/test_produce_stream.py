@@ -212,6 +212,9 @@ class StuckCall:
         await asyncio.Event().wait()
         yield broker_pb2.ProduceStreamResponse()
 
+    def add_done_callback(self, _: object) -> None:
+        """The node never ends it."""
+
     def cancel(self) -> None:
         """Whoever waits is cancelled by the session itself."""
 
@@ -267,6 +270,9 @@ class Node:
     async def __aiter__(self) -> AsyncIterator[broker_pb2.ProduceStreamResponse]:
         while True:
             yield await self._results.get()
+
+    def add_done_callback(self, _: object) -> None:
+        """The node never ends it."""
 
     def cancel(self) -> None:
         """Whoever waits is cancelled by the session itself."""
@@ -354,3 +360,30 @@ async def test_a_stream_that_is_closed_before_it_was_opened_leaves_nobody_waitin
         await waiting
     assert caught.value.outcome is Outcome.NOT_APPLIED
     await channel.close()
+
+
+async def test_a_failed_write_does_not_hide_why_the_node_ended_the_stream() -> None:
+    """The write and the end race inside grpcio, so this uses a real server, and many streams."""
+
+    async def end_soon(requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
+        for _ in range(5):
+            await anext(requests)
+        await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the session has ended")
+
+    def translate(error: grpc.aio.AioRpcError) -> RaftmqError:
+        is_ended = error.code() is grpc.StatusCode.UNAUTHENTICATED
+        return errors.Unauthenticated("the session has ended") if is_ended else errors.Unavailable("the stream broke")
+
+    server, handlers = grpc.aio.server(), {"ProduceStream": grpc.stream_stream_rpc_method_handler(end_soon)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("raftmq.v1.Broker", handlers),))
+    channel = NodeChannel(Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0")))
+    await server.start()
+    stream = ProduceStream(lambda: channel.broker.ProduceStream(None), translate)
+    try:
+        for _ in range(30):
+            failures = await asyncio.gather(*(begin(stream, at) for at in range(100)), return_exceptions=True)
+            assert {(type(one), one.outcome) for one in failures} == {(errors.Unauthenticated, Outcome.NOT_APPLIED)}
+    finally:
+        await stream.close()
+        await channel.close()
+        await server.stop(None)

@@ -28,6 +28,7 @@ import grpc.aio
 
 from raftmq.client._net.event_loop import is_cancelled
 from raftmq.client._net.protobuf_conversion import set_duration
+from raftmq.client._net.stream_status import StreamStatus
 from raftmq.client.retry import with_outcome
 from raftmq.common import grpc_status
 from raftmq.common.wakeup_event import Wakeup
@@ -243,10 +244,11 @@ class _Session:
 
     async def _run(self, open_call: Callable[[], Call]) -> None:
         call = open_call()
+        status = StreamStatus(call)
         writer = asyncio.create_task(self._write(call), name="raftmq-produce-stream-writer")
         writer.add_done_callback(lambda _: call.cancel())  # without a writer the stream is of no use
         try:
-            self._why = await self._read(call)
+            self._why = await self._read(call, status)
         finally:
             writer.cancel()
             await asyncio.wait({writer})
@@ -259,7 +261,7 @@ class _Session:
         for number in list(self.waiting):
             self._fail(number, self._why)
 
-    async def _read(self, call: Call) -> RaftmqError:
+    async def _read(self, call: Call, status: StreamStatus) -> RaftmqError:
         """Pass results to the waiting requests until the stream ends. Returns the reason of its end."""
         try:
             async for message in call:
@@ -267,7 +269,7 @@ class _Session:
                 for result in message.more:
                     self._settle(result)
         except grpc.aio.AioRpcError as rpc_error:
-            return self._translate(rpc_error)
+            return self._translate(await status.real_error(rpc_error))
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
