@@ -116,14 +116,12 @@ def _record(rng: Random) -> Record:
 
 
 def _produce(rng: Random) -> Step:
-    return step(
-        "produce",
-        producer=rng.choice(["plain", "idempotent", "transactional"]),
-        partition=_partition(rng),
-        codec=rng.choice(list(CODECS)),
-        fault=rng.choices([None, "repeat", "gap"], [10, 1, 1])[0],
-        records=[_record(rng) for _ in range(rng.choice([1, 1, 2, 5]))],
-    )
+    producer, partition = rng.choice(["plain", "idempotent", "transactional"]), _partition(rng)
+    codec, fault = rng.choice(list(CODECS)), rng.choices([None, "repeat", "gap"], [10, 1, 1])[0]
+    records = [_record(rng) for _ in range(rng.choice([1, 1, 2, 5]))]
+    if partition == 2:  # it may not exist, and the error of a request that is invalid in several ways may differ
+        records = [record._replace(key=record.key or b"") for record in records]
+    return step("produce", producer=producer, partition=partition, codec=codec, fault=fault, records=records)
 
 
 def _end_transaction(rng: Random) -> Step:
