@@ -20,6 +20,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
+from raftmq.core.metadata.incarnations import next_incarnation
 from raftmq.core.metadata.validation import check_name, fits, present
 from raftmq.errors import (
     AlreadyExists,
@@ -152,6 +153,8 @@ class ExchangeRecord(ExchangeDeclared):
     bindings: Collection[Binding] = ()
     """The bindings, in the order in which they were added."""
     policy: AppliedPolicy | None = None
+    incarnation: int = 0
+    """It tells this exchange from earlier ones of the same name: see ``incarnations``."""
 
     @property
     def effective_alternate(self) -> str:
@@ -204,7 +207,7 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
         case ExchangeDeclared(name, kind, alternate, label):
             fits(name not in exchanges and (not alternate or alternate in exchanges), event)
             ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
-            record = ExchangeRecord(name, kind, alternate, label)
+            record = ExchangeRecord(name, kind, alternate, label, incarnation=next_incarnation(image))
             return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
         case ExchangeRelabelled(name, label):
             record = replace(present(exchanges.get(name), event), label=label)
@@ -268,7 +271,9 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     for name, unbound in by_exchange.items():
         known = image.exchanges[name]
         alternate, bindings = "" if name in orphans else known.alternate, Bindings(known.bindings).changed((), unbound)
-        records[name] = ExchangeRecord(name, known.kind, alternate, known.label, bindings, known.policy)
+        records[name] = ExchangeRecord(
+            name, known.kind, alternate, known.label, bindings, known.policy, known.incarnation
+        )
     unreached = [to for to, ways in by_destination.items() if len(ways) == len(image.ways[to])]
     reached = {to: ways for to, ways in by_destination.items() if len(ways) < len(image.ways[to])}
     left = {to: without(image.ways[to], ways) for to, ways in reached.items()}

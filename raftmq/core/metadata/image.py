@@ -27,12 +27,13 @@ from raftmq.core.metadata.exchanges import (
     without_ways_to,
 )
 from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_changes, without
+from raftmq.core.metadata.incarnations import next_incarnation
 from raftmq.core.metadata.policies import PolicyEvent, PolicySet, RankedPolicies, index_policies, replay_policy
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
 from raftmq.core.metadata.validation import fits, present
-from raftmq.core.metadata.virtual_hosts import VirtualHostEvent, VirtualHosts, replay_virtual_host
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostEvent, VirtualHosts, replay_virtual_host
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.settings import TopicSettings
 
@@ -309,6 +310,8 @@ class MetadataImage:
         """Return the metadata image after `event`. The caller sets the new version with `at`. Raises PoisonEntry if the
         event contradicts the image.
         """
+        if isinstance(event, VirtualHostCreated):
+            event = replace(event, incarnation=next_incarnation(self))
         if isinstance(event, QueueGroupEvent):
             return replay_queue_group(self, event)
         if isinstance(event, QuotaEvent):

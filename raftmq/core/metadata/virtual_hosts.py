@@ -25,6 +25,8 @@ class VirtualHostCreated:
     """A virtual host was created. The metadata image stores this event as its entry."""
 
     name: str
+    incarnation: int = 0
+    """It is set during replay: see ``incarnations``."""
 
 
 @frozen
@@ -48,9 +50,8 @@ def replay_virtual_host(known: VirtualHosts, event: VirtualHostEvent) -> Virtual
 def find(image: MetadataImage, name: str) -> VirtualHost | None:
     """Return the virtual host with this name, or None if the cluster does not have it."""
     vhost = VirtualHost(name)
-    return (
-        vhost if vhost == DEFAULT_VHOST or image.virtual_hosts.get(vhost.prefix) == VirtualHostCreated(name) else None
-    )
+    record = image.virtual_hosts.get(vhost.prefix)
+    return vhost if vhost == DEFAULT_VHOST or (record is not None and record.name == name) else None
 
 
 def of(image: MetadataImage, broker_name: str) -> VirtualHost:

@@ -336,6 +336,7 @@ class MetadataExchangeRow(_message.Message):
     ALTERNATE_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
     NEXT_POSITION_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     kind: _builtins.int
@@ -343,6 +344,8 @@ class MetadataExchangeRow(_message.Message):
     label: _builtins.str
     next_position: _builtins.int
     """The position that the next binding of the exchange gets."""
+    incarnation: _builtins.int
+    """Set from cluster version 14 on. It differs from that of earlier exchanges with this name."""
     @_builtins.property
     def policy(self) -> _storage_pb2.AppliedPolicy:
         """Unset if no policy applies."""
@@ -355,11 +358,12 @@ class MetadataExchangeRow(_message.Message):
         alternate: _builtins.str = ...,
         label: _builtins.str = ...,
         next_position: _builtins.int = ...,
+        incarnation: _builtins.int = ...,
         policy: _storage_pb2.AppliedPolicy | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "incarnation", b"incarnation", "kind", b"kind", "label", b"label", "name", b"name", "next_position", b"next_position", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

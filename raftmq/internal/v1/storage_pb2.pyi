@@ -1040,16 +1040,20 @@ Global___ClientQuotaDeleted: _TypeAlias = ClientQuotaDeleted  # noqa: Y015
 class VirtualHostCreated(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    INCARNATION_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.int
+    """Set only in the stored metadata, from cluster version 14 on. It differs from that of earlier ones with this name."""
     name: _builtins.str
     def __init__(
         self,
         *,
+        incarnation: _builtins.int = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

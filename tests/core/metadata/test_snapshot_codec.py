@@ -18,19 +18,32 @@ from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import (
     Binding,
     BindingAdded,
+    BindingRemoved,
     ExchangeDeclared,
+    ExchangeDeleted,
     ExchangeKind,
 )
 from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
+from raftmq.core.metadata.incarnations import INCARNATIONS
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.snapshot_codec import Table
 from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import FIRST, HISTORY, RAISED
+
+WITH_INCARNATIONS: list[Event] = [
+    events.ClusterVersionRaised(INCARNATIONS),
+    VirtualHostCreated("late"),
+    ExchangeDeclared("late", ExchangeKind.FANOUT),
+    BindingAdded("late", FIRST),
+    BindingRemoved("late", FIRST),
+]
+"""Events that follow `HISTORY`, whose rows are frozen."""
 
 
 class Node:
@@ -89,7 +102,7 @@ def test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log(
     if seed % 2:
         monkeypatch.setattr(immutable_maps, "REMEMBERED", 1)
     rng, replaying, node = Random(seed), Node(), Node()
-    for event in HISTORY:
+    for event in (*HISTORY, *WITH_INCARNATIONS):
         replaying.apply(event)
         node.apply(event)
         if rng.random() < 1 / (1 + seed):
@@ -117,7 +130,7 @@ def test_the_history_sets_every_field_of_the_image() -> None:
     assert {type(event) for event in HISTORY} == set(events._CLASSES.values())
     is_set: dict[str, bool] = defaultdict(bool)
     node = Node()
-    for event in HISTORY:
+    for event in (*HISTORY, *WITH_INCARNATIONS):
         node.apply(event)
         for record in records_in(node.machine.image):
             for field in () if isinstance(record, TopicSettings | QueueSettings) else fields(record):
@@ -211,3 +224,15 @@ def test_missing_and_unknown_rows_are_refused(key: bytes, value: bytes | None) -
         node.disk[key] = value
     with pytest.raises(CorruptState):
         node.restart()
+
+
+def test_an_incarnation_lasts_until_the_deletion() -> None:
+    node = after([*HISTORY, *WITH_INCARNATIONS[:3]])
+    first = node.machine.image
+    assert first.exchanges["events"].incarnation == 0, "it was created before the cluster version allowed one"
+    node.apply(*WITH_INCARNATIONS[3:])
+    assert node.machine.image.exchanges["late"].incarnation == first.exchanges["late"].incarnation
+    node.apply(VirtualHostDeleted("late"), ExchangeDeleted("late"), *WITH_INCARNATIONS[1:3])
+    second = node.machine.image
+    assert second.exchanges["late"].incarnation > first.exchanges["late"].incarnation > 0
+    assert second.virtual_hosts["late~"].incarnation > first.virtual_hosts["late~"].incarnation > 0
