@@ -32,7 +32,7 @@ from confluent_kafka.admin import (
     UserScramCredentialDeletion,
     UserScramCredentialUpsertion,
 )
-from pamqp.commands import Queue
+from pamqp.commands import Connection, Queue
 from yarl import URL
 
 import raftmq
@@ -300,8 +300,13 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         assert (await user.delivery()).properties.user_id == "rabbit"
         await admin.admin.remove_rules(rules[1:])
         assert (await amqp.rejection(user.delivery())).code in (403, 404)
+        slow = await stack.enter_async_context(amqp.dialled(port, trusted))
+        tune = await slow.authenticate("rabbit", PASSWORD)
         await admin.users.delete("rabbit")
         assert "the user was deleted" in (await amqp.rejection(user.delivery())).text
+        slow.send(Connection.TuneOk(tune.channel_max, tune.frame_max, 0), 0)
+        slow.send(Connection.Open("/"), 0)
+        assert (await amqp.rejection(slow.expect(Connection.OpenOk))).code == 320, "it was deleted during the handshake"
     lines = map(json.loads, (home.config.nodes[0].data / "audit.jsonl").read_text().splitlines())
     noted = {(line["method"], line["resources"][0], line["outcome"]) for line in lines if line["caller"] == "rabbit"}
     assert {

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftmq/internal/v1/amqp.proto\x12\x12raftmq.internal.v1\"G\n\tQueueFact\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\r\n\x05queue\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\"\x8c\x01\n\nQueueFacts\x12\x0c\n\x04node\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x12\n\x05since\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12,\n\x05\x66\x61\x63ts\x18\x05 \x03(\x0b\x32\x1d.raftmq.internal.v1.QueueFactB\x08\n\x06_since\"o\n\x11TellQueuesRequest\x12-\n\x05\x66\x61\x63ts\x18\x01 \x01(\x0b\x32\x1e.raftmq.internal.v1.QueueFacts\x12\x11\n\twants_all\x18\x02 \x01(\x08\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"V\n\x12TellQueuesResponse\x12\x11\n\twants_all\x18\x01 \x01(\x08\x12-\n\x05\x66\x61\x63ts\x18\x02 \x01(\x0b\x32\x1e.raftmq.internal.v1.QueueFacts\"t\n\rQueuedMessage\x12\x10\n\x08\x65nvelope\x18\x01 \x01(\x0c\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0e\n\x06queues\x18\x03 \x03(\t\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\x04\x12\r\n\x05token\x18\x05 \x01(\x0c\x12\x12\n\ndeliveries\x18\x06 \x01(\r\"I\n\x12PutMessagesRequest\x12\x33\n\x08messages\x18\x01 \x03(\x0b\x32!.raftmq.internal.v1.QueuedMessage\"&\n\x13PutMessagesResponse\x12\x0f\n\x07refused\x18\x01 \x03(\r\"\xce\x01\n\tQueueCall\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\r\x12\r\n\x05queue\x18\x02 \x01(\t\x12\x0c\n\x04\x62orn\x18\x03 \x01(\x04\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12\x12\n\nattempt_id\x18\x05 \x01(\t\x12\r\n\x05\x63ount\x18\x06 \x01(\r\x12\x0f\n\x07wait_ms\x18\x07 \x01(\r\x12\x0f\n\x07verdict\x18\x08 \x01(\r\x12\x0e\n\x06tokens\x18\t \x03(\x0c\x12\x0f\n\x07\x62inding\x18\n \x01(\t\x12\x0e\n\x06weight\x18\x0b \x01(\r\x12\x10\n\x08priority\x18\x0c \x01(\x12\"W\n\x11QueueCallResponse\x12\x33\n\x08messages\x18\x01 \x03(\x0b\x32!.raftmq.internal.v1.QueuedMessage\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftmq/internal/v1/amqp.proto\x12\x12raftmq.internal.v1\"G\n\tQueueFact\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\r\n\x05queue\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\"\x8c\x01\n\nQueueFacts\x12\x0c\n\x04node\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x12\n\x05since\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12,\n\x05\x66\x61\x63ts\x18\x05 \x03(\x0b\x32\x1d.raftmq.internal.v1.QueueFactB\x08\n\x06_since\"o\n\x11TellQueuesRequest\x12-\n\x05\x66\x61\x63ts\x18\x01 \x01(\x0b\x32\x1e.raftmq.internal.v1.QueueFacts\x12\x11\n\twants_all\x18\x02 \x01(\x08\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"V\n\x12TellQueuesResponse\x12\x11\n\twants_all\x18\x01 \x01(\x08\x12-\n\x05\x66\x61\x63ts\x18\x02 \x01(\x0b\x32\x1e.raftmq.internal.v1.QueueFacts\"\x8f\x01\n\rQueuedMessage\x12\x10\n\x08\x65nvelope\x18\x01 \x01(\x0c\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0e\n\x06queues\x18\x03 \x03(\t\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\x04\x12\r\n\x05token\x18\x05 \x01(\x0c\x12\x12\n\ndeliveries\x18\x06 \x01(\r\x12\x19\n\x11vhost_incarnation\x18\x07 \x01(\x04\"I\n\x12PutMessagesRequest\x12\x33\n\x08messages\x18\x01 \x03(\x0b\x32!.raftmq.internal.v1.QueuedMessage\"&\n\x13PutMessagesResponse\x12\x0f\n\x07refused\x18\x01 \x03(\r\"\xce\x01\n\tQueueCall\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\r\x12\r\n\x05queue\x18\x02 \x01(\t\x12\x0c\n\x04\x62orn\x18\x03 \x01(\x04\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12\x12\n\nattempt_id\x18\x05 \x01(\t\x12\r\n\x05\x63ount\x18\x06 \x01(\r\x12\x0f\n\x07wait_ms\x18\x07 \x01(\r\x12\x0f\n\x07verdict\x18\x08 \x01(\r\x12\x0e\n\x06tokens\x18\t \x03(\x0c\x12\x0f\n\x07\x62inding\x18\n \x01(\t\x12\x0e\n\x06weight\x18\x0b \x01(\r\x12\x10\n\x08priority\x18\x0c \x01(\x12\"W\n\x11QueueCallResponse\x12\x33\n\x08messages\x18\x01 \x03(\x0b\x32!.raftmq.internal.v1.QueuedMessage\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,14 +39,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TELLQUEUESREQUEST']._serialized_end=380
   _globals['_TELLQUEUESRESPONSE']._serialized_start=382
   _globals['_TELLQUEUESRESPONSE']._serialized_end=468
-  _globals['_QUEUEDMESSAGE']._serialized_start=470
-  _globals['_QUEUEDMESSAGE']._serialized_end=586
-  _globals['_PUTMESSAGESREQUEST']._serialized_start=588
-  _globals['_PUTMESSAGESREQUEST']._serialized_end=661
-  _globals['_PUTMESSAGESRESPONSE']._serialized_start=663
-  _globals['_PUTMESSAGESRESPONSE']._serialized_end=701
-  _globals['_QUEUECALL']._serialized_start=704
-  _globals['_QUEUECALL']._serialized_end=910
-  _globals['_QUEUECALLRESPONSE']._serialized_start=912
-  _globals['_QUEUECALLRESPONSE']._serialized_end=999
+  _globals['_QUEUEDMESSAGE']._serialized_start=471
+  _globals['_QUEUEDMESSAGE']._serialized_end=614
+  _globals['_PUTMESSAGESREQUEST']._serialized_start=616
+  _globals['_PUTMESSAGESREQUEST']._serialized_end=689
+  _globals['_PUTMESSAGESRESPONSE']._serialized_start=691
+  _globals['_PUTMESSAGESRESPONSE']._serialized_end=729
+  _globals['_QUEUECALL']._serialized_start=732
+  _globals['_QUEUECALL']._serialized_end=938
+  _globals['_QUEUECALLRESPONSE']._serialized_start=940
+  _globals['_QUEUECALLRESPONSE']._serialized_end=1027
 # @@protoc_insertion_point(module_scope)

@@ -154,6 +154,7 @@ class QueuedMessage(_message.Message):
     DELAY_MS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     DELIVERIES_FIELD_NUMBER: _builtins.int
+    VHOST_INCARNATION_FIELD_NUMBER: _builtins.int
     envelope: _builtins.bytes
     """Exchange, routing key and properties, as AMQP writes them."""
     body: _builtins.bytes
@@ -161,6 +162,8 @@ class QueuedMessage(_message.Message):
     token: _builtins.bytes
     """For a delivered message, its token and delivery count."""
     deliveries: _builtins.int
+    vhost_incarnation: _builtins.int
+    """For a published message, the incarnation of its queues' virtual host. Queues of another one do not get it."""
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a published message, its destination queues and delay."""
@@ -174,10 +177,11 @@ class QueuedMessage(_message.Message):
         delay_ms: _builtins.int = ...,
         token: _builtins.bytes = ...,
         deliveries: _builtins.int = ...,
+        vhost_incarnation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "delay_ms", b"delay_ms", "deliveries", b"deliveries", "envelope", b"envelope", "queues", b"queues", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "delay_ms", b"delay_ms", "deliveries", b"deliveries", "envelope", b"envelope", "queues", b"queues", "token", b"token", "vhost_incarnation", b"vhost_incarnation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,6 +66,7 @@ _SERVER = {
     "information": "This is raftmq. It reports RabbitMQ's product and version, as clients use them for basic.qos.",
     "capabilities": dict.fromkeys(_CAPABILITIES, True),
 }
+_USER_CHANGED = "the user was deleted, or its password was changed"
 _HEARTBEAT = methods.frame(HEARTBEAT, 0, b"")
 _CLOSE, _CLOSE_OK, _CHANNEL_OPEN, _CHANNEL_CLOSE_OK = (
     methods.METHODS[name].code
@@ -283,6 +284,8 @@ class Connection(BaseConnection):
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
         await self.session.open_vhost(request.vhost)
+        if self.session.has_ended:  # ``reauthorize`` passes over connections that are not open yet
+            raise AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED)
         self.activity.vhost = self.session.vhost.name
         self.node.require_cluster_version("AMQP", feature_gates.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
@@ -321,7 +324,7 @@ class Connection(BaseConnection):
         """Recheck the client's access after users, ACLs or virtual hosts have changed, and close the connection or
         channels that lost it."""
         if self._is_open and self.session.has_ended:
-            self.close_with(AmqpError(Code.CONNECTION_FORCED, "the user was deleted, or its password was changed"))
+            self.close_with(AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED))
         elif self._is_open and not self.session.has_vhost_access:
             self._close_for(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
         for channel in list(self.channels.values()):

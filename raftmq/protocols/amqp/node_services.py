@@ -12,7 +12,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from raftmq.core.metadata import feature_gates
+from raftmq.core.metadata import feature_gates, incarnations
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.node.peer_rpc_registry import PeerMethods
@@ -43,6 +43,7 @@ class AmqpNode:
             context.cluster.node_id,
             on_own=lambda fact: self.gossip.announce(fact),
             on_others=lambda queue: self.queues.changed_elsewhere(queue),
+            vhost_incarnation=lambda queue: incarnations.of_virtual_host(context.cluster.image, queue),
         )
         self.gossip: DirectoryGossip = DirectoryGossip(
             context, directory, on_full_update=lambda: self.queues.resolve_conflicts(), on_metadata=self._follow

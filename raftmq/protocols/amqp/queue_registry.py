@@ -24,8 +24,8 @@ from weakref import WeakValueDictionary
 import structlog
 
 from raftmq.common.ids import NodeId
-from raftmq.common.virtual_hosts import local_name, prefix_of
-from raftmq.core.metadata import virtual_hosts
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
@@ -133,7 +133,10 @@ class Queues:
         generated = _GENERATED_NAME.fullmatch(local_name(key))
         if generated is None or not self._directory.knows(node := NodeId(int(generated[1]))):
             return None
-        return Home(node, 0, Declaration(local_name(key), durable=False, exclusive=True))
+        incarnation = incarnations.of_virtual_host(self._context.cluster.image, key)
+        if incarnation is None or self._directory.is_announced(key):
+            return None  # it belongs to another incarnation of its virtual host
+        return Home(node, 0, Declaration(local_name(key), durable=False, exclusive=True), incarnation)
 
     def known(self, key: str) -> Queue | None:
         """Look up a queue in this node's local state, without contacting other nodes."""
@@ -226,7 +229,7 @@ class Queues:
             self._directory.routes_version += 1
             queue.claimed.set()
         else:
-            self._directory.set_queue(key, Home(self._directory.me, queue.born, declared))
+            self._directory.set_queue(key, Home(self._directory.me, queue.born, declared, queue.vhost_incarnation))
         return queue
 
     async def claim(self, queue: MemoryQueue) -> bool:
@@ -256,7 +259,7 @@ class Queues:
             return
         if is_bound:
             self._require_capacity(True)
-            queue.bindings[text] = None
+            queue.bindings[text] = incarnations.of_exchange(self._context.cluster.image, exchange_in(text))
         else:
             del queue.bindings[text]
         self._directory.set_binding(queue.key, text, is_bound=is_bound)
@@ -365,9 +368,9 @@ class Queues:
         before, image = self._image, self._context.cluster.image
         self._image = image
         if image.virtual_hosts is not before.virtual_hosts:
-            prefixes = {"", *image.virtual_hosts}
-            for key in [key for key in self.in_memory if prefix_of(key) not in prefixes]:
-                self.delete_now(self.in_memory[key])
+            for queue in list(self.in_memory.values()):
+                if incarnations.of_virtual_host(image, queue.key) != queue.vhost_incarnation:
+                    self.delete_now(queue)
         if image.ranked_policies is not before.ranked_policies:
             self._context.spawn(self._follow_policies())
         if image.topics is before.topics and image.exchanges is before.exchanges:
@@ -387,8 +390,23 @@ class Queues:
                     leased.declared = topic.declared
         for key in [key for key in self.in_memory if key in image.topics]:
             self._give_way(self.in_memory[key], "a topic")
-        if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:
-            for queue in self.in_memory.values():
-                for text in [text for text in queue.bindings if exchange_in(text) in gone]:
+        self._unbind_from_deleted(before, image)
+
+    def _unbind_from_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
+        """Remove the bindings to exchanges that were deleted, even if their names are in use again."""
+        gone = {
+            name
+            for name in self._directory.bound_exchanges()
+            if name not in image.exchanges
+            or incarnations.of_exchange(image, name) != incarnations.of_exchange(before, name)
+        }
+        for queue in self.in_memory.values() if gone else ():
+            for text, incarnation in list(queue.bindings.items()):
+                name = exchange_in(text)
+                # A binding without an incarnation arrived from another node before its exchange did.
+                is_replaced = incarnation not in (None, incarnations.of_exchange(image, name))
+                if name in gone and (is_replaced or name not in image.exchanges):
                     del queue.bindings[text]
                     self._directory.set_binding(queue.key, text, is_bound=False)
+                elif incarnation is None:
+                    queue.bindings[text] = incarnations.of_exchange(image, name)

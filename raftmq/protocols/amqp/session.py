@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
-from raftmq.core.metadata import virtual_hosts
+from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
@@ -52,6 +52,7 @@ class Session(ClientContext):
         """The user name that the client gave, or the one in its certificate."""
         self.vhost = DEFAULT_VHOST
         """The virtual host in which the client's names are resolved."""
+        self._vhost_incarnation: int | None = 0
 
     # -- authentication ----------------------------------------------------------------------------------------------
 
@@ -102,16 +103,20 @@ class Session(ClientContext):
         Both cases have the same error, so that users cannot discover the names of other virtual hosts.
         """
         self.vhost = VirtualHost(name)
-        if not self.has_vhost_access:  # It may just have been created through another node.
+        if self.vhost != DEFAULT_VHOST:  # It may just have been created, or replaced, through another node.
             await self._context.cluster.catch_up(CATCH_UP_MS)
+        self._vhost_incarnation = incarnations.of_virtual_host(self._context.cluster.image, self.vhost.prefix)
         if not self.has_vhost_access:
             raise AmqpError(Code.NOT_ALLOWED, f"vhost {name} not found, or user '{self.login}' has no access to it")
 
     @property
     def has_vhost_access(self) -> bool:
-        """Whether the connection's virtual host exists, and the user may use it."""
-        authorizer = self.calls.authorizer
-        exists = virtual_hosts.find(self._context.cluster.image, self.vhost.name) is not None
+        """Whether the connection's virtual host exists, has not been recreated, and may be used by the user."""
+        authorizer, image = self.calls.authorizer, self._context.cluster.image
+        exists = (
+            virtual_hosts.find(image, self.vhost.name) is not None
+            and incarnations.of_virtual_host(image, self.vhost.prefix) == self._vhost_incarnation
+        )
         return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
 
     def is_secret_name(self, queue: str) -> bool:

@@ -51,13 +51,16 @@ class Client:
         self.refused: list[int] = []
         self.confirms = True
 
-    async def open(
-        self, user: str, password: str, mechanism: str = "PLAIN", vhost: str = "/", heartbeat: int = 0
-    ) -> None:
+    async def authenticate(self, user: str, password: str, mechanism: str = "PLAIN") -> Connection.Tune:
         self.writer.write(b"AMQP\0\0\x09\x01")
         self.server = await self.expect(Connection.Start)
         self.send(Connection.StartOk({"capabilities": CAPABILITIES}, mechanism, f"\0{user}\0{password}"), 0)
-        tune = await self.expect(Connection.Tune)
+        return await self.expect(Connection.Tune)
+
+    async def open(
+        self, user: str, password: str, mechanism: str = "PLAIN", vhost: str = "/", heartbeat: int = 0
+    ) -> None:
+        tune = await self.authenticate(user, password, mechanism)
         self.send(Connection.TuneOk(tune.channel_max, tune.frame_max, heartbeat), 0)
         self.send(Connection.Open(vhost), 0)
         await self.expect(Connection.OpenOk)

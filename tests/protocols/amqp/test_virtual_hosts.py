@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from pamqp.commands import Basic, Queue
+from pamqp.commands import Basic, Exchange, Queue
 
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
 from raftmq.settings import QueueSettings
+from raftmq.v1 import admin_pb2
 from tests.protocols.amqp.client import rejection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
@@ -153,3 +155,66 @@ def test_deleting_a_virtual_host_removes_its_contents_and_connections(cluster: F
             assert ([*found], found["brief"]) == (["/", TEST, "brief", LIVE], (0, 0))
 
     cluster.run(scenario())
+
+
+@asynccontextmanager
+async def stalled(cluster: FrontEndCluster, node: int) -> AsyncIterator[None]:
+    """Stall a node for long enough that the others stop waiting for it. It then applies their changes all at once."""
+    process = cluster.sim.nodes[node].process
+    process.pause()
+    try:
+        await asyncio.sleep(15)  # virtual time
+        yield
+        await asyncio.sleep(15)
+    finally:
+        process.resume()
+    await asyncio.sleep(15)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_recreated_virtual_host_shares_nothing_with_the_old_one(cluster: FrontEndCluster, durable: bool) -> None:
+    vhost = f"tenant-{durable}"
+
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            client = await stack.enter_async_context(cluster.grpc())
+            await client.admin.create_virtual_host(vhost)
+            old, beside = [await stack.enter_async_context(cluster.amqp(node, vhost)) for node in (3, 1)]
+            await old.declare("results", lasts=False)
+            await old.publish("results", b"of the old tenant")
+            await beside.declare("orders", lasts=durable)
+            await old.count("orders")
+            async with stalled(cluster, 3):
+                node = cluster.sim.channels()[0]  # the client might ask the stalled one
+                deletion = admin_pb2.DeleteVirtualHostRequest(name=vhost, force=True)
+                await node.call(node.admin.DeleteVirtualHost, deletion, timeout_ms=10_000)
+                creation = admin_pb2.CreateVirtualHostRequest(name=vhost)
+                await node.call(node.admin.CreateVirtualHost, creation, timeout_ms=10_000)
+                new = await stack.enter_async_context(cluster.amqp(1, vhost))
+                await new.declare("orders", lasts=durable)
+                await new.publish("orders", b"of the new tenant")
+                old.begin_publish("orders", b"sent during the stall", "")
+            assert (await rejection(old.delivery())).code == 320
+            assert (await rejection(new.count("results"))).code == 404
+            async with cluster.amqp(3, vhost) as amqp:
+                assert await amqp.drain("orders") == [b"of the new tenant"]
+            await client.admin.delete_virtual_host(vhost, force=True)
+
+    cluster.run(scenario(), 300)
+
+
+def test_a_recreated_exchange_has_no_bindings_of_transient_queues(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(3) as far, cluster.amqp(1) as near:
+            await far.declare("listener", lasts=False)
+            for name in ("replaced", "unchanged"):
+                await far.exchange(name, "fanout")
+                await far.bind("listener", name, "")
+            async with stalled(cluster, 3):
+                await near.call(Exchange.Delete(exchange="replaced"))
+                await near.exchange("replaced", "fanout")
+            for name in ("replaced", "unchanged"):
+                await near.publish("", name.encode(), exchange=name)
+            assert await far.drain("listener") == [b"unchanged"]
+
+    cluster.run(scenario(), 300)

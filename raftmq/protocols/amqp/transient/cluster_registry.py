@@ -42,6 +42,7 @@ class Home:
     born: int
     """The creation time in nanoseconds since 1970, by that node's clock. It distinguishes queues of the same name."""
     declared: Declaration
+    vhost_incarnation: int = 0
 
 
 @dataclass(slots=True)
@@ -49,6 +50,18 @@ class _Copy:
     incarnation: int
     version: int = 0
     facts: dict[Key, str] = field(default_factory=dict)
+
+
+def _home_text(home: Home) -> str:
+    """Serialize a queue's fact. An incarnation, which earlier releases cannot read, is 0 while any of them may run."""
+    incarnation = f"/{home.vhost_incarnation}" if home.vhost_incarnation else ""
+    return f"{home.born}{incarnation} {home.declared.label}"
+
+
+def _home_in(text: str, node: NodeId, queue: str) -> Home:
+    numbers, _, label = text.partition(" ")
+    born, _, incarnation = numbers.partition("/")
+    return Home(node, int(born), from_label(label) or Declaration(local_name(queue)), int(incarnation or 0))
 
 
 def binding_text(exchange: str, binding: Binding) -> str:
@@ -72,7 +85,7 @@ class Directory:
     """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names.
 
     `on_own` is called with each fact of this node that changes, and `on_others` with each queue about which another
-    node's facts have changed.
+    node's facts have changed. `vhost_incarnation` returns the current incarnation of a queue's virtual host.
     """
 
     def __init__(
@@ -81,6 +94,7 @@ class Directory:
         *,
         on_own: Callable[[Key], None] = lambda _: None,
         on_others: Callable[[str], None] = lambda _: None,
+        vhost_incarnation: Callable[[str], int | None] = lambda _: 0,
     ) -> None:
         self.me = me
         self.own: dict[Key, str] = {}
@@ -90,6 +104,7 @@ class Directory:
         """This changes whenever a message could be routed differently than before."""
         self._on_own = on_own
         self._on_others = on_others
+        self._vhost_incarnation = vhost_incarnation
         self._copies: dict[NodeId, _Copy] = {}
         self._homes: dict[str, dict[NodeId, Home]] = {}
         self._consumers: dict[str, dict[NodeId, str]] = {}
@@ -101,10 +116,18 @@ class Directory:
     def home(self, queue: str) -> Home | None:
         """Return the node and declaration of a transient queue on another node, or None if there is none.
 
-        If several nodes have a queue of this name, the newest queue wins.
+        If several nodes have a queue of this name, the newest queue wins. A queue in another incarnation of its
+        virtual host does not count: its node, or this one, has not yet learned that the virtual host was replaced.
         """
-        found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
+        if (homes := self._homes.get(queue)) is None:
+            return None
+        current = self._vhost_incarnation(queue)
+        found = (home for home in homes.values() if home.node != self.me and home.vhost_incarnation == current)
         return max(found, key=lambda home: (home.born, home.node), default=None)
+
+    def is_announced(self, queue: str) -> bool:
+        """Return whether any node has announced a queue of this name, in whichever incarnation of its virtual host."""
+        return queue in self._homes
 
     def consumers(self, queue: str) -> int:
         """Return the number of consumers that `queue` has on other nodes."""
@@ -139,7 +162,7 @@ class Directory:
     # -- this node's facts -------------------------------------------------------------------------------------------
 
     def set_queue(self, queue: str, home: Home | None) -> None:
-        self._set((FactKind.QUEUE, queue, ""), "" if home is None else f"{home.born} {home.declared.label}")
+        self._set((FactKind.QUEUE, queue, ""), "" if home is None else _home_text(home))
 
     def set_binding(self, queue: str, text: str, *, is_bound: bool) -> None:
         self._set((FactKind.BINDING, queue, text), "1" if is_bound else "")
@@ -196,13 +219,7 @@ class Directory:
             return True
         self.routes_version += 1
         if kind == FactKind.QUEUE:
-            born, _, label = value.partition(" ")
-            _put(
-                self._homes,
-                queue,
-                node,
-                Home(node, int(born), from_label(label) or Declaration(local_name(queue))) if value else None,
-            )
+            _put(self._homes, queue, node, _home_in(value, node, queue) if value else None)
         elif kind == FactKind.BINDING:
             self._bind(node, queue, detail, is_bound=bool(value))
         return True

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
+from raftmq.core.metadata import incarnations
 from raftmq.errors import QueueFull
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.message_envelope import Envelope
@@ -53,8 +54,9 @@ class MemoryQueue(Queue):
     ) -> None:
         super().__init__(key, declared, registry.consumers_changed)
         self.born = time.time_ns()
-        self.bindings: dict[str, None] = {}
-        """The queue's bindings, serialized by ``cluster_registry.binding_text``."""
+        self.vhost_incarnation = incarnations.of_virtual_host(context.cluster.image, key) or 0
+        self.bindings: dict[str, int | None] = {}
+        """The queue's bindings, serialized by ``cluster_registry.binding_text``, with their exchanges' incarnations."""
         self.remote_consumers = 0
         """The number of consumers that represent another node."""
         self.had_consumers = False

@@ -48,11 +48,17 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
         self._node = node
         self._probe = probe
 
-    def put(self, queue: str, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
+    def put(self, queue: str, home: Home, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
         if self._waiting and self._waiting[-1][2] is receipt:  # one message for several queues is sent once
             self._waiting[-1][0].queues.append(queue)
             return
-        message = amqp_pb2.QueuedMessage(envelope=envelope.whole, body=body, queues=[queue], delay_ms=delay_ms)
+        message = amqp_pb2.QueuedMessage(
+            envelope=envelope.whole,
+            body=body,
+            queues=[queue],
+            delay_ms=delay_ms,
+            vhost_incarnation=home.vhost_incarnation,
+        )
         self._add(message, envelope.size + len(body), receipt)
 
     async def _send(self, items: list[amqp_pb2.QueuedMessage]) -> Sequence[RaftmqError | None]:
@@ -87,7 +93,7 @@ class RemoteQueue:
         self._node = node
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
-        self._node.put(self._key, envelope, body, receipt, delay_ms)
+        self._node.put(self._key, self.home, envelope, body, receipt, delay_ms)
 
     async def call(self, operation: QueueOperation, **fields: Any) -> amqp_pb2.QueueCallResponse:
         request = amqp_pb2.QueueCall(call=operation, queue=self._key, born=self.home.born, **fields)

@@ -153,7 +153,8 @@ class RemoteQueueServer:
                 envelope = Envelope.parse(whole)
             receipt, body = Receipt(lambda _: None), message.body
             for key in message.queues:
-                if (queue := self._queues.in_memory.get(key)) is not None:
+                queue = self._queues.in_memory.get(key)
+                if queue is not None and queue.vhost_incarnation == message.vhost_incarnation:
                     queue.put(envelope, body, receipt, message.delay_ms)
             if receipt.error is not None:
                 response.refused.append(position)
