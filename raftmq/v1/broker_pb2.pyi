@@ -134,6 +134,7 @@ class ProduceRequest(_message.Message):
     RECORD_IDS_FIELD_NUMBER: _builtins.int
     FORMER_RECORD_IDS_FIELD_NUMBER: _builtins.int
     RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -158,6 +159,10 @@ class ProduceRequest(_message.Message):
     """Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
     this only if no earlier batch of the producer is outstanding. It is ignored before cluster
     version 13.
+    """
+    topic_id: _builtins.int
+    """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
+    topic.
     """
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
@@ -215,10 +220,11 @@ class ProduceRequest(_message.Message):
         record_ids: _abc.Iterable[_builtins.str] | None = ...,
         former_record_ids: _abc.Iterable[_builtins.str] | None = ...,
         resume_sequence: _builtins.bool = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1446,6 +1452,7 @@ class GetServerInfoResponse(_message.Message):
       AlterScramCredentials and `User.scram_credentials`;
       the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
+    - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -530,6 +530,7 @@ class ReceiveRequest(_message.Message):
     REUSE_ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     WORKER_WEIGHT_FIELD_NUMBER: _builtins.int
     WORKER_PRIORITY_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -583,6 +584,10 @@ class ReceiveRequest(_message.Message):
     """Waiting calls with a higher priority get messages first. With `single_active_worker`, such a
     worker becomes the active one once the current one has settled its messages.
     """
+    topic_id: _builtins.int
+    """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
+    topic.
+    """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
         """The lease duration, from 100 ms to 12 h. The default is the group's setting."""
@@ -620,10 +625,11 @@ class ReceiveRequest(_message.Message):
         reuse_attempt_id: _builtins.bool = ...,
         worker_weight: _builtins.int = ...,
         worker_priority: _builtins.int = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "lease", b"lease", "max_wait", b"max_wait", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "only_existing_group", b"only_existing_group", "partition", b"partition", "reuse_attempt_id", b"reuse_attempt_id", "topic", b"topic", "worker", b"worker", "worker_priority", b"worker_priority", "worker_weight", b"worker_weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "only_existing_group", b"only_existing_group", "partition", b"partition", "reuse_attempt_id", b"reuse_attempt_id", "topic", b"topic", "topic_id", b"topic_id", "worker", b"worker", "worker_priority", b"worker_priority", "worker_weight", b"worker_weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -2165,8 +2171,13 @@ class PurgeRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
+    topic_id: _builtins.int
+    """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
+    topic.
+    """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions to include, or empty for all."""
@@ -2177,10 +2188,11 @@ class PurgeRequest(_message.Message):
         topic: _builtins.str = ...,
         group: _builtins.str = ...,
         partitions: _abc.Iterable[_builtins.int] | None = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "partitions", b"partitions", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "partitions", b"partitions", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -322,7 +322,7 @@ class _Page:
         return kept, end if more else None
 
 
-API_LEVEL = 14
+API_LEVEL = 15
 """The API level of this release. `GetServerInfoResponse.api_level` documents what each level added."""
 
 

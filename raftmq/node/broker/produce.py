@@ -89,7 +89,7 @@ class ProduceMethod:
         If it names no partition, one is chosen and written into it. If its keys map to several partitions, it is split
         into one request for each.
         """
-        topic = self._view.topic(request.topic)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
         _check_shape(request, topic)
         acks_of(request)
         timeout_ms = self._timeout_ms(request)
@@ -120,7 +120,7 @@ class ProduceMethod:
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
         """Append the request's records as the partition leader. The request has already been validated and routed."""
-        topic = self._view.topic(request.topic)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
         append, timeout_ms = self._append_request(request, topic), context.within(self._timeout_ms(request))
         if request.HasField("transaction"):
@@ -136,7 +136,7 @@ class ProduceMethod:
         """
         if request.HasField("transaction"):
             return False  # the partition may first have to be registered with the coordinator
-        topic = self._view.topic(request.topic)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
 
         def done(ack: Ack | RaftmqError) -> None:
@@ -223,6 +223,7 @@ class ProduceMethod:
         for partition, positions in positions_of.items():
             part = broker_pb2.ProduceRequest(
                 topic=request.topic,
+                topic_id=request.topic_id,
                 partition=partition,
                 records=[request.records[position] for position in positions],
                 acks=request.acks,

@@ -199,7 +199,7 @@ class Topic(Outbox[_Item]):
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
         header = types_pb2.BatchHeader(count=len(items), priority=max(priority for _, priority, _ in items))
         batch = seal_batch(header, b"".join(record for record, _, _ in items))
-        request = broker_pb2.ProduceRequest(topic=self._name, partition=partition, batch=batch)
+        request = broker_pb2.ProduceRequest(topic=self._name, topic_id=self.identity, partition=partition, batch=batch)
         is_in_doubt = False
         for tries in count(1):
             try:
@@ -245,6 +245,7 @@ class Topic(Outbox[_Item]):
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True)
         request.worker_weight, request.worker_priority = demand
         request.only_existing_group = True  # a consumer must not bring a deleted queue back
+        request.topic_id = self.identity  # this node may not know yet that the queue was replaced
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt
@@ -305,4 +306,4 @@ class Topic(Outbox[_Item]):
         return sum(one.ready + one.unseen + one.waiting for one in described.partitions)
 
     async def purge(self) -> int:
-        return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest())).purged
+        return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic_id=self.identity))).purged

@@ -252,10 +252,11 @@ class Topology:
             await remote.call(QueueOperation.DELETE)
         else:
             sources = self._sources(topic=queue.key)
+            request = admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP)
+            if (topic := self._cluster.image.topics.get(queue.key)) is not None:
+                request.topic_id = topic.topic_id  # this node may not know yet that the queue was replaced
             with suppress(UnknownTopic):
-                await session.change(
-                    rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP)
-                )
+                await session.change(rpc_methods.DELETE_TOPIC, request)
             await self._wait_for_propagation()
             await self.unbound(sources)
 

@@ -125,7 +125,16 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("FindProcessedKeys", "partitions", {"partitions": [0] * 10_001}),
 ]
 ANYTHING = {
-    "Receive": {"no_forward", "leave", "fill", "only_existing_group", "reuse_attempt_id", "worker_priority"},
+    "Receive": {
+        "no_forward",
+        "leave",
+        "fill",
+        "only_existing_group",
+        "reuse_attempt_id",
+        "worker_priority",
+        "topic_id",
+    },
+    "Purge": {"topic_id"},
     "Extend": {"alone"},
     "Release": {"undelivered"},
     "Peek": {"no_forward"},

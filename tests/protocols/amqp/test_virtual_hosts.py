@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 from pamqp.commands import Basic, Exchange, Queue
 
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
+from raftmq.node.controller.controller import Controller
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2
-from tests.protocols.amqp.client import rejection
+from tests.protocols.amqp.client import Client, rejection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 LIVE, TEST, REPLIES = "live", "/test é", "amq.rabbitmq.reply-to"
@@ -216,5 +217,49 @@ def test_a_recreated_exchange_has_no_bindings_of_transient_queues(cluster: Front
             for name in ("replaced", "unchanged"):
                 await near.publish("", name.encode(), exchange=name)
             assert await far.drain("listener") == [b"unchanged"]
+
+    cluster.run(scenario(), 300)
+
+
+@pytest.mark.parametrize("action", ["publish", "get", "purge"])
+def test_a_node_with_old_metadata_does_not_reach_the_next_tenant(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    vhost, (first, _, late) = f"late-{action}", cluster.sim.assemblies
+
+    async def tenant(stack: AsyncExitStack, body: bytes) -> Client:
+        async with cluster.grpc() as client:
+            await client.admin.create_virtual_host(vhost)
+        amqp = await stack.enter_async_context(cluster.amqp(1, vhost))
+        await amqp.declare("orders")
+        await amqp.publish("orders", body)
+        return amqp
+
+    def leader_of_new_queue(_target: object) -> tuple[int, int]:
+        (leader,) = cluster.sim.serving(first.controller.image.topics[f"{vhost}~orders"].partitions[0].group)
+        return next(number for number, node in cluster.sim.nodes.items() if node is leader), 1
+
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            client = await stack.enter_async_context(cluster.grpc())
+            with suppress(PreconditionFailed):  # it leads already
+                await client.cluster.transfer_leader("", 0, 1)
+            await tenant(stack, b"of the old tenant")
+            old = await stack.enter_async_context(cluster.amqp(3, vhost))
+            with monkeypatch.context() as patch:  # node 3 keeps its metadata
+                kept, current = late.controller.image, Controller.image.fget
+                patch.setattr(Controller, "image", property(lambda it: kept if it is late.controller else current(it)))
+                node = cluster.sim.channels()[0]
+                deletion = admin_pb2.DeleteVirtualHostRequest(name=vhost, force=True)
+                await node.call(node.admin.DeleteVirtualHost, deletion, timeout_ms=10_000)
+                new = await tenant(stack, b"of the new tenant")
+                patch.setattr(late.dispatcher, "_leader", leader_of_new_queue)  # as if it had led the old one
+                if action == "publish":
+                    old.begin_publish("orders", b"of the old tenant", "")
+                else:
+                    old.send(Basic.Get(queue="orders", no_ack=True) if action == "get" else Queue.Purge(queue="orders"))
+                await asyncio.sleep(5)  # virtual time
+            assert await new.drain("orders") == [b"of the new tenant"]
+            await client.admin.delete_virtual_host(vhost, force=True)
 
     cluster.run(scenario(), 300)

@@ -226,7 +226,7 @@ class QueueAdminMethods:
     # -- purge -------------------------------------------------------------------------------------------------------
 
     def _purge_target(self, request: queue_pb2.PurgeRequest) -> Responders:
-        wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
+        wanted = self._view.partitions(self._topic(request), request.partitions)
         self._known_group(request)
         self._groups.expect_sweeps()
         return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)

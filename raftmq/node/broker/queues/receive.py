@@ -129,7 +129,7 @@ class ReceiveMethod:
 
     def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
         """Validate `request` and route it to the partition leader. Return None if any partition will do."""
-        topic = self._view.topic(request.topic)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
         check_group_name(request.group)
         check(request)
         if request.only_existing_group:
@@ -156,7 +156,7 @@ class ReceiveMethod:
 
         The request has already passed `target`.
         """
-        topic = self._view.topic(request.topic)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if not request.HasField("partition"):
             context = context.narrowed(_limit_ms(request))
             response = await self._from_any(topic, request, context)
