@@ -350,7 +350,7 @@ class Leader(RoleBehaviour):
             self.has_appends = True
 
     def _has_quorum(self) -> bool:
-        """Return whether a quorum responded within the last election timeout.
+        """Return whether a quorum responded within the last ``quorum_timeout``.
 
         A leader without one steps down (CheckQuorum; dissertation, section 6.2).
         """
@@ -359,7 +359,7 @@ class Leader(RoleBehaviour):
         if heard is None:
             return False
         # A sole voter always counts as heard, but this replica need not stay the sole voter for the whole term.
-        self._quorum_until = Tick(min(heard, core.now) + core.election_timeout)
+        self._quorum_until = Tick(min(heard, core.now) + core.quorum_timeout)
         return core.now < self._quorum_until
 
     def _last_contact(self, member: ReplicaId) -> int:

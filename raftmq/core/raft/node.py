@@ -182,7 +182,13 @@ class RaftNode(ForcedReconfiguration):
     ``campaign_allowed()`` is called before every pre-vote. If it returns False, the host calls ``campaign`` later.
 
     ``adaptive_timeout(leader)`` returns how long the host would now wait to hear from that leader or, given None, from
-    a majority. If that is longer than the configured election timeout, it replaces it. See ``RaftConfig``.
+    a majority. If that is longer than the configured election timeout, it replaces it. Given this replica, it returns
+    how long to lead without hearing from a quorum. See ``RaftConfig``.
+
+    ``is_dead(member)`` returns whether the host knows that `member` is gone. A leader then retransmits nothing to it,
+    so the host must call ``member_restarted`` when that no longer holds. ``unread_since(member)`` returns the tick from
+    which on the member's node is not known to have read what was sent to it, or None if it keeps up. A leader does not
+    retransmit what it has sent since then.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
     neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an entry
@@ -200,8 +206,12 @@ class RaftNode(ForcedReconfiguration):
         last_contact: Callable[[ReplicaId], Tick] | None = None,
         campaign_allowed: Callable[[], bool] | None = None,
         adaptive_timeout: Callable[[ReplicaId | None], int] | None = None,
+        is_dead: Callable[[ReplicaId], bool] | None = None,
+        unread_since: Callable[[ReplicaId], Tick | None] | None = None,
     ) -> None:
-        core = Core(config, me, restored, rng, now, last_contact, campaign_allowed, adaptive_timeout)
+        core = Core(
+            config, me, restored, rng, now, last_contact, campaign_allowed, adaptive_timeout, is_dead, unread_since
+        )
         core.roles = Transitions(core)
         core.role = Follower(core)
         self._core = core

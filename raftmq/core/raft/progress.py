@@ -18,7 +18,9 @@ REPLICATE   The leader pipelines messages without waiting for replies, while the
             are entries sent again.
 SNAPSHOT    Nothing is appended until the member reports that it has the snapshot. InstallSnapshot is repeated.
 
-Any message may be lost, so each state has a retransmission time (``retry_at``).
+Any message may be lost, so each state has a retransmission time (``retry_at``). With thousands of groups, needless
+retransmissions would take much of both nodes' time, just when they have none. So nothing is retransmitted to a member
+that is known to be dead, or whose node has not yet read as far as the previous message.
 """
 
 from __future__ import annotations
@@ -33,6 +35,8 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.messages import AppendEntries, AppendOrder, Heartbeat, InstallSnapshot
 from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import Entry, PeerStatus, SnapshotMeta
+
+UNTIL_RESTART = Tick(2**62)
 
 
 class ProgressState(Enum):
@@ -88,6 +92,8 @@ class Progress:
     """The commit index that the member has confirmed."""
     round_acked: int = 0
     """The latest read round that the member has acknowledged."""
+    held_until: Tick | None = None
+    """The tick before which nothing is retransmitted. It is ``UNTIL_RESTART`` if the member is known to be dead."""
     _commit_sent: LogIndex = LogIndex(0)
     _window: deque[tuple[LogIndex, int]] = field(default_factory=deque)
     _window_bytes: int = 0
@@ -155,11 +161,15 @@ class Progress:
         """Return when the leader must next resend a message or send a new commit index to this member, or None if
         nothing is pending.
         """
+        if self.held_until is not None:
+            return None if self.held_until == UNTIL_RESTART else self.held_until
         if self.state is not ProgressState.REPLICATE:
             return self._repeat_at()
         due = None
         if self._window:
             due = self._loss_check_at
+            if self._unanswered:  # each loss check carries the commit index, and a silent member needs no more
+                return due
         elif self._notify_due is not None and self._is_behind(commit):
             due = self._notify_due
         if self.commit_known < commit and self.commit_known < self._commit_sent:
@@ -176,6 +186,13 @@ class Progress:
         if self.state is ProgressState.PROBE:
             wait = min(wait, self.times.heartbeat_interval << min(self._unanswered, 16))
         return Tick(self._waiting_since + wait)
+
+    @property
+    def last_sent_at(self) -> Tick:
+        """When the message that would be retransmitted was sent, or last checked."""
+        if self.state is ProgressState.REPLICATE:
+            return self._moved_at if self._window else self._notified_at
+        return self._ordered_at if self._waiting_since is None else self._waiting_since
 
     def status(self, is_learner: bool) -> PeerStatus:
         return PeerStatus(
@@ -306,6 +323,7 @@ class Progress:
             self.next_index = LogIndex(self.match_index + 1)
         self._waiting_since = None
         self._unanswered = 0
+        self.held_until = None
 
     def poke(self) -> None:
         """Let the leader send the member one message without waiting, so that the member learns who leads."""
@@ -512,17 +530,30 @@ class ProgressTracker:
     @property
     def snapshot_due(self) -> bool:
         """Whether the next ``retry`` must resend an InstallSnapshot to some member."""
-        return any(progress.snapshot_due for progress in self._progress.values())
+        return any(progress.snapshot_due and progress.held_until is None for progress in self._progress.values())
 
     def retry(self) -> bool:
         """Stop waiting for overdue replies from followers, and return whether there may be an AppendEntries to send."""
         self._adapt_times()
         core, found = self._core, False
         for member, progress in self.items():
+            if self._holds_back(member, progress):
+                continue
             found |= progress.retry(core.commit_index, core.now)
             if progress.snapshot_due:
                 self._order_snapshot(member, progress)
         return found
+
+    def _holds_back(self, member: ReplicaId, progress: Progress) -> bool:
+        """Decide whether retransmissions to `member` must wait, and until when."""
+        core, progress.held_until = self._core, None
+        if core.is_dead(member):
+            progress.held_until = UNTIL_RESTART
+        elif (since := core.unread_since(member)) is not None and since <= progress.last_sent_at:
+            due = progress.retry_at(core.commit_index)
+            if due is not None and due <= core.now:
+                progress.held_until = Tick(core.now + self._times.election_timeout // 2)
+        return progress.held_until is not None
 
     def heartbeat(self, round_number: int, unanswered_only: bool = False) -> None:
         """Send a heartbeat to every member.

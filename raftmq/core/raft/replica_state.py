@@ -49,6 +49,8 @@ class Core:
         last_contact: Callable[[ReplicaId], Tick] | None,
         campaign_allowed: Callable[[], bool] | None,
         adaptive_timeout: Callable[[ReplicaId | None], int] | None = None,
+        is_dead: Callable[[ReplicaId], bool] | None = None,
+        unread_since: Callable[[ReplicaId], Tick | None] | None = None,
     ) -> None:
         self.config = config
         self.me = me
@@ -87,6 +89,8 @@ class Core:
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
         self._adaptive_timeout = adaptive_timeout
+        self._is_dead = is_dead
+        self._unread_since = unread_since
         self._leader_seen = LONG_AGO
         self._timer_start = now
         self._timer_length = 0
@@ -256,6 +260,12 @@ class Core:
         """
         return self.stretched(self.config.election_timeout)
 
+    @property
+    def quorum_timeout(self) -> int:
+        """How long this replica stays the leader without hearing from a quorum. It is at least the election timeout."""
+        adaptive = 0 if self._adaptive_timeout is None else self._adaptive_timeout(self.me)
+        return max(self.election_timeout, adaptive)
+
     def stretched(self, ticks: int) -> int:
         """Lengthen the duration `ticks` by the factor by which measured delays have raised the election timeout above
         its configured value.
@@ -346,6 +356,12 @@ class Core:
         other Raft groups hold theirs.
         """
         return self._campaign_allowed is None or self._campaign_allowed()
+
+    def is_dead(self, member: ReplicaId) -> bool:
+        return self._is_dead is not None and self._is_dead(member)
+
+    def unread_since(self, member: ReplicaId) -> Tick | None:
+        return None if self._unread_since is None else self._unread_since(member)
 
     def host_contact(self, member: ReplicaId) -> Tick:
         if self._last_contact is None:
