@@ -14,6 +14,7 @@ measures the time itself, whether it leads the controller or not. A restart rese
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFaile
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
 from raftmq.node.replica import membership
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.leader_tracking import PLACES
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
@@ -46,8 +48,11 @@ TRANSFER_LEADER = "/raftmq.v1.Cluster/TransferLeader"
 INTERVAL_S = 0.3
 CALL_TIMEOUT_MS = 3_000
 BALANCE_EVERY = 7
-"""Every this many rounds, or about every two seconds, a few leaderships move back to their preferred replicas."""
+"""Every this many rounds, or about every two seconds, some leaderships move back to their preferred replicas."""
+RETURNED_AT_ONCE = PLACES
+"""How many leaderships move back together. Each causes an election, and a node holds this many at once anyway."""
 TRANSFERS_AT_ONCE = 10
+"""How many leaderships leave a bad disk in one round."""
 REST_AFTER_TRANSFER_MS = 60_000
 """After a request to move a group's leader, the group is left alone for this long, whatever the result."""
 
@@ -206,7 +211,10 @@ class ControlLoop:
             await self._controller.fence(fence, unfence, CALL_TIMEOUT_MS)
 
     async def _balance(self) -> None:
+        """Move some leaderships back to their preferred replicas, unless partitions are waiting to elect a leader."""
         assert self._sessions is not None
+        if self._local_partitions.replicas.elections.has_waiting:
+            return
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
         image, news = self._controller.image, self._local_partitions.replicas.leader_news
@@ -221,12 +229,14 @@ class ControlLoop:
             leaders,
             {group: self._local_partitions.in_sync(group) for group in leaders},
             {node: self._sessions.age(node, now) for node in image.nodes},
-            limit=TRANSFERS_AT_ONCE,
+            limit=RETURNED_AT_ONCE,
             resting=self._resting,
         )
-        for transfer in planned:
-            self._resting[transfer.group] = now + REST_AFTER_TRANSFER_MS
-            await self._transfer(transfer)
+        self._resting.update((transfer.group, now + REST_AFTER_TRANSFER_MS) for transfer in planned)
+        # The requests go out together: on busy nodes, a round trip for each would hold up this loop for long.
+        for outcome in await asyncio.gather(*map(self._transfer, planned), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
 
     async def _transfer(self, transfer: Transfer) -> None:
         found = self._controller.image.partition(transfer.group)

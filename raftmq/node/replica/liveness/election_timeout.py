@@ -47,6 +47,8 @@ class LoopLag:
 
 CEILING = 10
 """The maximum timeout, as a multiple of the configured election timeout."""
+BURST = 8
+"""How many times its usual delay a starved event loop may take for a sudden burst of work, such as a node's return."""
 AHEAD = 3
 """Maximum number of unacknowledged heartbeats in flight to one node."""
 
@@ -94,10 +96,17 @@ class AdaptiveTimeout:
     ``CEILING`` times that. A late node lengthens the timeouts only for the groups that it leads, and a majority is as
     fast as its fastest nodes.
 
+    The estimates cannot foresee a burst of work, which takes a node that is short of CPU time many times its usual
+    delay. A follower that gives up too early loses little, because pre-votes change nothing. But leaders that step down
+    do so in all groups of a node at once, and the elections are the next burst. So a leader (`me`) waits for its quorum
+    for ``BURST`` times the delay that those nodes report, or its own sustained delay if that is longer. On nodes that
+    have time to spare, that is the minimum timeout.
+
     The timeouts are recomputed at every heartbeat and cached, because they are read far more often.
     """
 
-    def __init__(self, config: RaftConfig, heartbeats: NodeHeartbeats) -> None:
+    def __init__(self, config: RaftConfig, heartbeats: NodeHeartbeats, me: ReplicaId | None = None) -> None:
+        self._me = me
         self._least = config.election_timeout
         self._most = CEILING * config.election_timeout
         self._interval = config.heartbeat_interval
@@ -105,9 +114,12 @@ class AdaptiveTimeout:
         self.next_beat = Tick(0)
         """When heartbeats are due."""
         self._own = LoopLag(self._most)
+        self._sustained = LoopLag(self._most)
+        """The delay that two consecutive heartbeats had in common, to which a single pause adds nothing."""
+        self._last_delay = 0
         self._answers: dict[NodeId, HeartbeatAcks] = {}
         self._of: dict[NodeId, int] = {}
-        self._majority = self._least
+        self._majority = self._quorum = self._least
         self.shortest = self._least
         """The shortest current timeout. No replica on this node gives up on a leader sooner."""
 
@@ -116,7 +128,10 @@ class AdaptiveTimeout:
         if now < self.next_beat:
             return False
         if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
-            self._own.note(now - self.next_beat)
+            delay = now - self.next_beat
+            self._own.note(delay)
+            self._sustained.note(min(delay, self._last_delay))
+            self._last_delay = delay
         self.next_beat = turn_after(now, self._interval)
         self._recompute(now)
         return True
@@ -131,9 +146,11 @@ class AdaptiveTimeout:
             node: self._timeout(max(own + heartbeats.peer(node).lateness, answers.lateness.expected))
             for node, answers in self._answers.items()
         }
-        there = sorted(self._of[node] for node in nodes if heartbeats.silence(node, now) <= self._most)
-        # This node and the fastest half of the others form a majority.
-        self._majority = there[min((len(nodes) + 1) // 2, len(there)) - 1] if there else self._timeout(own)
+        there = [node for node in nodes if heartbeats.silence(node, now) <= self._most]
+        half = (len(nodes) + 1) // 2  # this node and the fastest half of the others form a majority
+        self._majority = max(sorted([self._of[node] for node in there])[:half], default=self._timeout(own))
+        others = max(sorted([heartbeats.peer(node).lateness for node in there])[:half], default=0)
+        self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected)))
         self.shortest = min([self._majority, *self._of.values()])
 
     # -- heartbeats and acknowledgements -----------------------------------------------------------------------------
@@ -162,6 +179,14 @@ class AdaptiveTimeout:
             answers.lateness.note(max(0, now - answers.timed[1] - self._interval))
             answers.timed = None
 
+    def unread_since(self, member: ReplicaId) -> Tick | None:
+        """Return when a heartbeat was sent that the node of `member` has not acknowledged although it is overdue, or
+        None if there is none. Whatever was sent later waits behind that heartbeat."""
+        answers = self._answers.get(member.node)
+        if answers is None or answers.timed is None or answers.owed < AHEAD:
+            return None
+        return answers.timed[1]
+
     def connected(self, node: NodeId) -> None:
         """Record a new stream to `node`. Earlier heartbeats may have been lost."""
         if (answers := self._answers.get(node)) is not None:
@@ -171,8 +196,14 @@ class AdaptiveTimeout:
 
     def with_leader(self, leader: ReplicaId | None) -> int:
         """Return the election timeout for a follower of `leader`, in milliseconds. If `leader` is None, return how long
-        a majority may take to respond."""
-        return self._majority if leader is None else self._of.get(leader.node, self._majority)
+        a majority may take to respond. If it is on this node, return how long it may lead without a quorum."""
+        if leader is None:
+            return self._majority
+        return self._of.get(leader.node) or (self._quorum if leader == self._me else self._majority)
+
+    def slack(self, node: NodeId) -> float:
+        """Return the factor, from 1 to ``CEILING``, by which delays have lengthened the timeout for `node`."""
+        return self._of.get(node, self._majority) / self._least
 
     def _timeout(self, late: int) -> int:
         return min(self._most, max(self._least, self._least // 2 + late))

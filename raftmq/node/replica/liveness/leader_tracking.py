@@ -7,6 +7,7 @@ replica where to forward a call.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from itertools import count
@@ -288,7 +289,8 @@ class LeaderTable:
 
 
 PLACES = 32
-PLACES_MIN = 2
+PLACES_MIN = 8
+"""Elections that run together share their frames and syncs. Fewer would hardly unburden a node, and take far longer."""
 TRIES = 50
 FIRST_WORD = 3
 """Number of election timeouts that other replicas let pass for the preferred leader of a new group. The count restarts
@@ -306,14 +308,21 @@ class ElectionLimiter:
                               └─────> waits ──────────────────────────────────────^
 
     The number of slots adapts like TCP's congestion window: it halves after an election that timed out, and grows by
-    one after each that finished in time.
+    one after each that finished in time. An election takes three round trips (pre-vote, vote and first entry), and each
+    has a whole timeout. On an overloaded node the timeout is little more than one round trip, so with one timeout for
+    all three, every election would count as late however few there were.
 
-    A group that cannot reach a majority needs no slot. It gets no responses, and must not block groups that can elect.
+    A group that cannot reach a majority takes no slot, because it must not block groups that can elect. But the silent
+    nodes may only be overloaded, and requests from every group would keep them so. Such groups therefore have a
+    separate allowance of ``PLACES`` campaigns per timeout.
+
+    A leader that was silent may also be heard again. The groups that have not campaigned yet then go back to it
+    (``still_led_by``), so that one late heartbeat does not cause an election in every group that it leads.
+
     In a new group the preferred leader goes first: it may wait long for its slot, and other replicas whose timers
     expire meanwhile would only take its votes.
 
-    `timeout` returns the election timeout. A slot is held, and a silent node counts as reachable, for at most that
-    long.
+    `timeout` returns the election timeout. A silent node counts as reachable for that long.
     """
 
     def __init__(
@@ -325,10 +334,14 @@ class ElectionLimiter:
         self._places = PLACES
         self._cleared: Tick | None = None
         """When slots were last reclaimed."""
-        self._standing: dict[GroupId, Tick] = {}
-        """The groups that hold a slot, and since when."""
+        self._standing: dict[GroupId, tuple[int, Tick]] = {}
+        """The groups that hold a slot, each with the furthest round trip of its election and when that began."""
         self._waiting: dict[GroupId, Term] = {}
         """The groups that wait for a slot, with the term in which each began to wait."""
+        self._cut_off: dict[GroupId, Term] = {}
+        """The groups that could not reach a majority and were not allowed to campaign, each with its term."""
+        self._unanswered: deque[Tick] = deque(maxlen=PLACES)
+        """When the latest campaigns began that could not reach a majority."""
         self._new: dict[GroupId, int] = {}
         """New groups whose preferred leader is on this node, with the campaigns left. It campaigns at every heartbeat
         while the other nodes create their replicas."""
@@ -348,15 +361,17 @@ class ElectionLimiter:
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def entered(self, replica: Replica) -> None:
-        """Stop treating the replica's Raft group as newly created once it has entered its first term. Call this
-        whenever the term may have changed."""
+        """Note that a Raft group is no longer new once it has a term, and no longer waits once it has a leader. Call
+        this whenever the term or the leader may have changed."""
+        if replica.node.leader is not None:
+            self._stop_waiting(replica.id)
         if replica.node.term:
             self._new.pop(replica.id, None)
             self._first_word.pop(replica.id, None)
 
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
-        for known in (self._new, self._first_word, self._waiting, self._standing):
+        for known in (self._new, self._first_word, self._waiting, self._cut_off, self._standing):
             known.pop(group_id, None)
 
     @property
@@ -368,8 +383,11 @@ class ElectionLimiter:
         """Return whether the replica may start an election now. If not, it waits until fewer elections are running on
         this node (``hold_next``), or lets another replica go first.
         """
-        if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
+        if replica.id == CONTROLLER_GROUP:
             return True
+        self._cut_off.pop(replica.id, None)
+        if not self._can_win(replica, now):
+            return self._may_ask_silent_nodes(replica, now)
         if replica.id in self._standing:
             return True
         if self._lets_go_first(replica.id, now):
@@ -378,8 +396,26 @@ class ElectionLimiter:
             self._waiting.setdefault(replica.id, replica.node.term)
             return False
         self._waiting.pop(replica.id, None)
-        self._standing[replica.id] = now
+        self._standing[replica.id] = 0, now
         return True
+
+    def still_led_by(self, node: NodeId, led_version: int) -> list[tuple[GroupId, Term]]:
+        """Cancel the delayed elections of the Raft groups that `node` still leads, and return each (group, term).
+
+        Call this for a heartbeat from `node`, which names `led_version`. The heartbeat counts as a Raft heartbeat of
+        these groups, just as it does for the groups that had not given up on their leader.
+        """
+        peer = self._heartbeats.peer(node)
+        if not (self._waiting or self._cut_off) or peer.held_version != led_version:
+            return []
+        led = sorted(peer.held.items() & (self._waiting | self._cut_off).items())
+        for group_id, _ in led:
+            self._stop_waiting(group_id)
+        return led
+
+    def _stop_waiting(self, group_id: GroupId) -> None:
+        self._waiting.pop(group_id, None)
+        self._cut_off.pop(group_id, None)
 
     def hold_next(self, now: Tick) -> list[GroupId]:
         """Start the elections that were delayed by the limit on concurrent elections, as far as the limit now allows,
@@ -407,6 +443,13 @@ class ElectionLimiter:
         for group_id in group_ids:
             self._hosted[group_id].node.campaign(now)
         return group_ids
+
+    def _may_ask_silent_nodes(self, replica: Replica, now: Tick) -> bool:
+        if len(self._unanswered) == PLACES and now - self._unanswered[0] < self._timeout():
+            self._cut_off[replica.id] = replica.node.term
+            return False
+        self._unanswered.append(now)
+        return True
 
     def _has_free_slot(self, now: Tick) -> bool:
         if len(self._standing) >= self._places and self._cleared != now:
@@ -444,9 +487,13 @@ class ElectionLimiter:
     def _clear(self, now: Tick) -> None:
         """Stop counting elections that have finished or timed out toward the limit on concurrent elections."""
         timeout, late = self._timeout(), False
-        for group_id, since in list(self._standing.items()):
-            if not _is_campaigning(self._hosted[group_id]):
+        for group_id, (furthest, since) in list(self._standing.items()):
+            round_trip = _round_trip(self._hosted[group_id])
+            if round_trip is None:
                 self._places = min(PLACES, self._places + 1)
+            elif round_trip > furthest:
+                self._standing[group_id] = round_trip, now
+                continue
             elif now - since >= timeout:
                 late = True
             else:
@@ -456,7 +503,10 @@ class ElectionLimiter:
             self._places = max(PLACES_MIN, self._places // 2)
 
 
-def _is_campaigning(replica: Replica) -> bool:
-    """Return whether the replica is still campaigning. A new leader counts until a majority has heard from it."""
-    role = replica.node.role
-    return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not replica.can_serve())
+_ROUND_TRIPS = {Role.PRE_CANDIDATE: 0, Role.CANDIDATE: 1, Role.LEADER: 2}
+
+
+def _round_trip(replica: Replica) -> int | None:
+    """Return which round trip of its election the replica is in, or None if it is not campaigning. A new leader counts
+    until a majority has heard from it."""
+    return None if replica.can_serve() else _ROUND_TRIPS.get(replica.node.role)
