@@ -161,7 +161,7 @@ class ReplicaManager:
         self._hosted: dict[GroupId, Replica] = {}
         self._dirty = Worklist(wake)
         self._touch = self._dirty.add
-        self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats)
+        self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats, me)
         self._deadlines = ReplicaTimers(
             self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.adaptive_timeout
         )
@@ -485,7 +485,7 @@ class ReplicaManager:
         sender = self.heartbeats.peer(peer.node)
         before = sender.disk, sender.is_leaving
         ack, new_terms = self.heartbeats.on_heartbeat(peer, heartbeat)
-        for group_id, term in new_terms:
+        for group_id, term in new_terms + self.elections.still_led_by(peer.node, heartbeat.led_version):
             self._step(group_id, Heartbeat(ReplicaId(peer.node, peer.store), self.me, term, LogIndex(0)), now)
         if not self.heartbeats.defer_ack(peer, heartbeat, ack):
             self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
@@ -554,8 +554,9 @@ class ReplicaManager:
             members = [member for member in group.node.membership.all if member.node == node]
             for member in sorted(members):
                 group.forget_member(member, is_new_process)
-                self._refresh(group, now)
-                self._touch(group_id)
+                if group.is_leader:  # a follower has nothing to send again
+                    self._refresh(group, now)
+                    self._touch(group_id)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
         """Handle proof that a peer process is dead, so that its followers need not wait for an election timeout."""

@@ -97,6 +97,8 @@ class ReplicaOpener:
             last_contact=lambda member: owner.heartbeats.last_contact(opened[0], member),
             campaign_allowed=lambda: owner.campaign_allowed(opened[0]),
             adaptive_timeout=owner.adaptive_timeout.with_leader,
+            is_dead=owner.heartbeats.is_dead,
+            unread_since=owner.adaptive_timeout.unread_since,
         )  # fmt: skip
         opened.append(Replica(row, node, machine, self.store, log, segment, owner))
         return opened[0]

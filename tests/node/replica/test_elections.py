@@ -11,7 +11,7 @@ from raftmq.core.partition import commands
 from raftmq.core.raft.messages import Heartbeat
 from raftmq.core.raft.types import Membership, Role
 from raftmq.errors import LeadershipLost
-from raftmq.node.io_interfaces import Frame, GroupMessage
+from raftmq.node.io_interfaces import Channel, Frame, GroupMessage
 from raftmq.node.replica.liveness.leader_tracking import PLACES
 from raftmq.node.replica.log import Proposal
 from tests.node.replica.world import GROUP, World
@@ -197,3 +197,75 @@ def test_others_do_not_wait_forever_for_the_preferred_leader(is_there: bool) -> 
     began = world.time.now
     assert world.run(20_000, lambda: any(world.group(number).can_serve() for number in (2, 3)))
     assert is_there or world.time.now - began < 2_500
+
+
+def led_by_node_one() -> World:
+    world = World()
+    world.run(500)
+    create(world, MANY, everyone(world))
+    assert world.run(2_000, lambda: served(world, MANY))
+    world.run(500)
+    return world
+
+
+def count_messages(world: World, to: int) -> list[GroupMessage]:
+    """Return a list that receives every Raft message that is sent to node `to` from now on."""
+    sent: list[GroupMessage] = []
+    send = world.send
+
+    def counting(source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
+        sent.extend(frame.messages if target == to else ())
+        send(source, target, channel, frame)
+
+    world.send = counting  # type: ignore[method-assign]
+    return sent
+
+
+def test_elections_whose_round_trips_are_slow_but_in_time_do_not_lower_the_limit() -> None:
+    world = led_by_node_one()
+    world.slow_disk = dict.fromkeys(world.nodes, 300)
+    killed(world, 1)
+    limits: set[int] = set()
+
+    def done() -> bool:
+        limits.add(world.nodes[NodeId(2)].replicas.elections._places)
+        return served(world, MANY)
+
+    assert world.run(20_000, done)
+    assert limits == {PLACES}
+
+
+def test_groups_without_a_majority_do_not_all_ask_the_silent_nodes_at_once() -> None:
+    world = led_by_node_one()
+    world.crash(1)
+    world.crash(3)
+    world.run(3_000)
+    sent = count_messages(world, to=1)
+    world.run(5_000)
+    assert 0 < len(sent) <= 6 * PLACES
+
+
+def test_groups_return_to_a_leader_that_is_heard_again_without_asking_for_votes() -> None:
+    world = led_by_node_one()
+    world.cut |= {(NodeId(1), NodeId(2)), (NodeId(3), NodeId(2)), (NodeId(2), NodeId(1))}
+    world.run(3_000)
+    assert all(world.group(2, group).node.leader is None for group in MANY)
+    world.cut.remove((NodeId(1), NodeId(2)))
+    world.run(600)
+    assert sum(world.group(2, group).node.leader is None for group in MANY) <= 2 * PLACES
+
+
+@pytest.mark.parametrize("is_known_dead", [True, False])
+def test_nothing_is_retransmitted_to_a_node_that_does_not_read_and_it_catches_up_later(is_known_dead: bool) -> None:
+    world = World().create_group()
+    leader = world.elect()
+    away = min(world.nodes.keys() - {leader})
+    killed(world, away) if is_known_dead else world.crash(away)
+    world.produce(leader, b"x")
+    world.run(2_000)
+    sent = count_messages(world, to=away)
+    world.run(10_000)
+    assert not sent
+    world.restart(away)
+    world.heal()
+    assert world.run(500, lambda: world.group(away).node.commit_index == world.group(leader).node.last_index)

@@ -162,3 +162,21 @@ def test_leaderships_last_while_all_nodes_run_late(seed: int) -> None:
     died = world.time.now
     world.elect()
     assert world.time.now - died < 2 * LEAST + 500, "in quiet times a silent leader is replaced as soon as ever"
+
+
+def test_a_leader_waits_out_a_burst_only_if_it_or_its_quorum_is_starved() -> None:
+    me, node = ReplicaId(NodeId(1), StoreId(1)), Node()
+    timeout = node.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), node.heartbeats, me)
+    node.hear(SLOW, 300)
+    node.hear(QUICK, 30)
+    node.beat(0, 30, 30)
+    assert (timeout.with_leader(me), timeout.slack(SLOW.node)) == (LEAST, 1)
+    node.hear(QUICK, 300)
+    node.beat(0)
+    assert timeout.with_leader(me) > 2 * LEAST
+    assert timeout.with_leader(SLOW) == timeout.with_leader(None) == LEAST, "other leaders are replaced as soon as ever"
+    node.hear(QUICK, 0)
+    node.beat(0, 2_000, 0)
+    assert timeout.with_leader(me) == timeout.with_leader(None), "a single pause is no starvation"
+    node.beat(600, 600)
+    assert timeout.with_leader(me) > timeout.with_leader(None)
