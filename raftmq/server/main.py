@@ -302,7 +302,7 @@ class Node:
         limits = OutboxLimits(max_bytes=self._config.cluster.limits.peer_queue_bytes)
         rng = random.Random()
         transport = self._observed.transport = GrpcTransport(
-            info, formation.cluster_id, self, rng, limits, self._security
+            info, formation.cluster_id, self, rng, limits, self._security, self._slack
         )
         self._closers.push_async_callback(transport.close)
         driver = self._driver = self._observed.driver = Driver(store, self._failed)
@@ -337,6 +337,9 @@ class Node:
         memory.start()
         await self._maintain_disk(store, node_core, driver)
         return node_core
+
+    def _slack(self, node: NodeId) -> float:
+        return 1.0 if self._node_core is None else self._node_core.replicas.adaptive_timeout.slack(node)
 
     def _usage(self) -> Usage:
         space = None if self._observed.space is None else self._observed.space.space

@@ -49,7 +49,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
-from raftmq.errors import InvalidArgument, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.controller.cluster_bootstrap import PAUSE_S, Formation, Identify, ask_all
 from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
@@ -62,7 +62,9 @@ WITNESS_EPOCH = "raftmq.controller/WitnessEpoch"
 EPOCHS_KEY = "epochs"
 LOST_HISTORY_KEY = "lost-history"
 RENEW_S = 600.0
-ANSWER_WITHIN_MS = 500
+ANSWER_WITHIN_MS, ANSWER_WITHIN_MS_MAX = 500, 8_000
+"""The timeout doubles whenever a witness misses it. A node takes part in nothing until its witnesses have answered, so
+a fixed timeout would keep it out of an overloaded cluster forever."""
 RETRY_S = 0.1
 FRAMES_HELD_MAX = 1_000
 """At most this many frames of a node are buffered until it has witnessed an epoch. Further frames are dropped, which
@@ -174,6 +176,8 @@ class DiskEpochs:
         self._entropy = entropy
         self._witnesses: dict[StoreId, PeerInfo] = {}
         """Nodes that have witnessed an epoch of this start, or whose version is too old to witness any."""
+        self._timeouts_ms: dict[StoreId, int] = {}
+        """The lengthened timeouts of the witnesses that have missed one."""
         self._held: dict[StoreId, list[Frame]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_lost = False
@@ -265,7 +269,12 @@ class DiskEpochs:
             confirmed=to_fields(shown.confirmed),
             shown=to_fields(shown.pending),
         )
-        data = await self._forward(peer.node, WITNESS_EPOCH, request.SerializeToString(), ANSWER_WITHIN_MS)
+        timeout_ms = self._timeouts_ms.get(peer.store, ANSWER_WITHIN_MS)
+        try:
+            data = await self._forward(peer.node, WITNESS_EPOCH, request.SerializeToString(), timeout_ms)
+        except DeadlineExceeded:
+            self._timeouts_ms[peer.store] = min(2 * timeout_ms, ANSWER_WITHIN_MS_MAX)
+            raise
         answer = peer_pb2.WitnessEpochResponse.FromString(data)
         if answer.HasField("unknown"):
             await self._lose(f"node {peer.node} has seen a later state of this disk")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import TypeVar
 
 from aiohappyeyeballs import start_connection
@@ -56,8 +57,11 @@ class ForwardChannel:
     needed, but an HTTP/2 proxy allows about 100, which long polls can use up. Further connections are opened then.
     """
 
-    def __init__(self, address: str, node: NodeId, security: Security = PLAIN_TEXT) -> None:
+    def __init__(
+        self, address: str, node: NodeId, security: Security = PLAIN_TEXT, slack: Callable[[], float] = lambda: 1.0
+    ) -> None:
         self._address = address
+        self._slack = slack
         self._node = node
         self._security = security
         self._connections: list[OutboundConnection] = []
@@ -142,12 +146,13 @@ class ForwardChannel:
             raise ConnectionError(self._failure or "the node did not accept a connection in time")
 
     async def _dial(self) -> None:
+        pings, timeout_s = replace(PINGS, slack=self._slack), CONNECT_TIMEOUT_S * self._slack()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                self._connections.append(await dial(self._address, self._node, self._security, PINGS))
+            async with asyncio.timeout(timeout_s):
+                self._connections.append(await dial(self._address, self._node, self._security, pings))
             self._failure = ""
         except OSError as error:
-            self._failure = why_not(error, CONNECT_TIMEOUT_S)
+            self._failure = why_not(error, timeout_s)
 
 
 def why_not(error: OSError | RaftmqError, timeout_s: float) -> str:

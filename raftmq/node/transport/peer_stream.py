@@ -16,6 +16,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import structlog
@@ -47,7 +48,7 @@ KEEPALIVE_METADATA = "raftmq-keepalive"
 message, and so is its acknowledgement. With an older node, which does neither, HTTP/2 pings are used."""
 
 HANDSHAKE_TIMEOUT_S = 1.5
-"""Time allowed from the dial until the hello is accepted."""
+"""Time allowed from the dial until the hello is accepted, between nodes that are not overloaded."""
 PROBE_TIMEOUT_S = 0.5
 BACKOFF_MIN_S = 0.1
 BACKOFF_MAX_S = 1.0
@@ -281,15 +282,17 @@ class PeerLink:
         it has started), or None if the connection or the handshake failed.
         """
         route, connection = self.route, None
-        pings = PINGS if route.channel is Channel.RAFT else BULK_PINGS
+        slack = partial(self._events.slack, route.node)
+        pings = replace(PINGS if route.channel is Channel.RAFT else BULK_PINGS, slack=slack)
+        timeout_s = HANDSHAKE_TIMEOUT_S * slack()
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 connection = await dial(route.address, route.node, self._security, pings)
                 call = _StreamCall(connection, self._pump)
                 call.send(route.hello())
                 boot = await call.accepted()
         except OSError as error:
-            self._refused(f"UNAVAILABLE: {why_not(error, HANDSHAKE_TIMEOUT_S)}")
+            self._refused(f"UNAVAILABLE: {why_not(error, timeout_s)}")
             return None
         else:
             if boot is None:

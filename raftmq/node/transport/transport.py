@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
+from functools import partial
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId
@@ -39,6 +40,9 @@ class GrpcTransport:
     thread-safe.
 
     `rng` adds jitter to redials, so that nodes that lost the same peer do not reconnect in step.
+
+    `slack` returns the factor by which to lengthen the timeouts of handshakes and pings for a node. With fixed ones,
+    overloaded nodes might never connect.
     """
 
     def __init__(
@@ -49,7 +53,9 @@ class GrpcTransport:
         rng: random.Random,
         limits: OutboxLimits | None = None,
         security: Security = PLAIN_TEXT,
+        slack: Callable[[NodeId], float] = lambda node: 1.0,
     ) -> None:
+        self.slack = slack
         self._security = security
         self._identity = identity
         self._cluster_id = cluster_id
@@ -181,7 +187,8 @@ class GrpcTransport:
             route = Route(self._cluster_id, self._identity, node, host, port, channel)
             rng = random.Random(self._rng.getrandbits(64))
             links[channel] = PeerLink(route, self, rng, self._limits, self._security)
-        return _Peer(address, links, ForwardChannel(join_address(host, port), node, self._security))
+        forward = ForwardChannel(join_address(host, port), node, self._security, partial(self.slack, node))
+        return _Peer(address, links, forward)
 
     def _close_later(self, peer: _Peer) -> None:
         task = asyncio.get_running_loop().create_task(peer.close())

@@ -355,3 +355,14 @@ async def test_counters_tell_what_was_sent(link: Link) -> None:
     assert (stats.frames, stats.messages, stats.dropped_frames, stats.overflows) == (2, 2, 0, 0)
     inbound = link.two.server.stats
     assert (inbound.streams, inbound.messages, inbound.bytes) == (2, 2, stats.bytes)
+
+
+async def test_a_handshake_with_an_overloaded_peer_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_stream, "HANDSHAKE_TIMEOUT_S", 1e-9)
+    one, two = await Node(1).start(), await Node(2).start()
+    one.transport.slack = lambda node: TIMEOUT_S * 1e9
+    one.transport.set_peers({TWO: ("127.0.0.1", two.port)})
+    await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
+    assert one.transport.is_connected(TWO)
+    await one.stop()
+    await two.stop()

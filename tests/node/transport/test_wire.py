@@ -314,6 +314,15 @@ async def test_any_byte_is_a_sign_of_life_and_silence_is_counted_in_turns():
     assert "a ping was not answered" in wire.connection.reason
 
 
+async def test_overloaded_nodes_may_miss_more_pings():
+    wire = dialled()
+    wire.connection._pings = Pings(every_s=1.0, misses=2, slack=lambda: 3.0)
+    for _ in range(7):
+        assert not wire.connection.reason
+        wire.connection._take_turn()
+    assert wire.connection.has_timed_out
+
+
 async def test_with_keepalives_only_their_acknowledgements_are_a_sign_of_life():
     wire, sent = dialled(), []
     wire.connection._take_turn()  # This PING is still in flight when keepalives take over.

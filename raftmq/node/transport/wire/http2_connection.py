@@ -77,6 +77,8 @@ class Pings:
 
     every_s: float
     misses: int
+    slack: Callable[[], float] = lambda: 1.0
+    """Returns the factor by which `misses` is raised at present, because the two sides are known to run late."""
 
 
 class PartialBuffer:
@@ -222,9 +224,9 @@ class Connection(asyncio.Protocol):
         self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._take_turn)
 
     def _take_turn(self) -> None:
-        if self._misses >= self._pings.misses:
+        if self._misses >= self._pings.misses and self._misses >= int(self._pings.misses * self._pings.slack()):
             self.has_timed_out = True
-            self.close(f"a ping was not answered within {self._pings.misses * self._pings.every_s:g} s")
+            self.close(f"a ping was not answered within {self._misses * self._pings.every_s:g} s")
             return
         if not self._misses:
             if self._send_keepalive is None:

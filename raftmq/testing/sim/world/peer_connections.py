@@ -51,7 +51,8 @@ class Dialer:
             return
         self._is_waiting = False
         self._attempt += 1
-        self._arm(HANDSHAKE_S, self.refused, self._attempt)
+        slack = self.source.core.replicas.adaptive_timeout.slack(self.node)
+        self._arm(HANDSHAKE_S * slack, self.refused, self._attempt)
         self._links.network.dial(self, self._attempt)
 
     def redial_now(self) -> None:
