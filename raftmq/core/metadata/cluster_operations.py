@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import islice
+from functools import cache
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId
 from raftmq.core.metadata.events import (
@@ -64,9 +64,12 @@ from raftmq.errors import (
 )
 
 MOVES_AT_ONCE = 3
-"""The number of replicas that an operation moves in parallel. Each move sends a whole log to a node that is also
+"""The number of large replicas that an operation moves in parallel. Each move sends a whole log to a node that is also
 serving clients.
 """
+SMALL_MOVES_AT_ONCE = 32
+"""The number of small replicas that it moves beside them. Their cost is round trips and syncs, which they share."""
+SMALL_REPLICA_BYTES = 1024 * 1024
 
 InSync = Mapping[GroupId, Collection[NodeId]]
 """For each group the nodes whose replicas are in sync, as reported by the group's leader. A group without a leader is
@@ -300,14 +303,43 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
 # -- progress and end ----------------------------------------------------------------------------------------------
 
 
-def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
-    """Return the events that start a cluster operation's next replica moves, up to ``MOVES_AT_ONCE`` in progress."""
-    room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
-    return list(islice(moves_to_begin(image, operation), max(0, room)))
+class MoveSlots:
+    """Limits the replica moves that a cluster operation has in progress.
+
+    `size` has the bytes of a replica of each partition. A partition that is missing from it counts as large.
+    """
+
+    def __init__(self, image: MetadataImage, operation: OperationRecord, size: Mapping[GroupId, int]) -> None:
+        self._size = size
+        self._free = {False: MOVES_AT_ONCE, True: SMALL_MOVES_AT_ONCE}
+        for partition in image.moves_of(operation.id):
+            self.take(partition.group)
+
+    def has_room_for(self, group: GroupId) -> bool:
+        return self._free[self._is_small(group)] > 0
+
+    def take(self, group: GroupId) -> None:
+        self._free[self._is_small(group)] -= 1
+
+    def _is_small(self, group: GroupId) -> bool:
+        return self._size.get(group, SMALL_REPLICA_BYTES) < SMALL_REPLICA_BYTES
 
 
-def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
-    """Yield the replica moves that a node drain or repair has not started yet.
+def next_moves(
+    image: MetadataImage, operation: OperationRecord, size: Mapping[GroupId, int] | None = None
+) -> list[Event]:
+    """Return the events that start as many of a cluster operation's next replica moves as ``MoveSlots`` allows."""
+    slots, begun = MoveSlots(image, operation, size or {}), list[Event]()
+    for move in moves_to_begin(image, operation, slots.has_room_for):
+        slots.take(move.group)
+        begun.append(move)
+    return begun
+
+
+def moves_to_begin(
+    image: MetadataImage, operation: OperationRecord, is_wanted: Callable[[GroupId], bool] = lambda group: True
+) -> Iterator[MoveBegun]:
+    """Yield the replica moves that a node drain or repair has not started yet, in the partitions that are wanted.
 
     Each choice of a target counts the moves before it. A partition that no live node can take is skipped, so it does
     not delay the others.
@@ -317,7 +349,7 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
     nodes = [Candidate(one.id, one.rack, one.id.node not in target_nodes, one.parent) for one in image.nodes.values()]
     held: dict[NodeId, Load] = {}
     for _, partition in left(image, operation):
-        if partition.move is not None:
+        if partition.move is not None or not is_wanted(partition.group):
             continue
         source = next(replica for replica in partition.replicas if _must_move(image, operation, replica))
         if not (is_repair or _can_move(image, partition, source, target_hosts)):
@@ -471,11 +503,14 @@ def _held(
 
     With `is_coming_too`, replicas that a move is adding count as well.
     """
-    return [
+    which = cache(which)  # there are thousands of replicas, but few disks
+    held = [
         (topic, partition)
-        for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group)
-        if any(which(item) for item in partition.replicas + (partition.replicas_after if is_coming_too else ()))
+        for topic in image.topics.values()
+        for partition in topic.partitions
+        if any(map(which, partition.replicas)) or (is_coming_too and partition.move and which(partition.move.target))
     ]
+    return sorted(held, key=lambda pair: pair[1].group)
 
 
 def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:

@@ -10,7 +10,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
 from raftmq.core.metadata.balance import PlannedMove
-from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, moves_to_begin
+from raftmq.core.metadata.cluster_operations import (
+    MOVES_AT_ONCE,
+    SMALL_MOVES_AT_ONCE,
+    SMALL_REPLICA_BYTES,
+    moves_to_begin,
+)
 from raftmq.core.metadata.events import MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.core.metadata.placement import Assignment
@@ -68,11 +73,13 @@ def outlook(
         after[move.group] = tuple(move.target if replica == move.source else replica for replica in after[move.group])
     sizes = [size.get(move.group, 0) for move in moves]
     copying_s = max(sum(sizes) / at_once, max(sizes, default=0)) / bytes_per_s
+    small = sum(one < SMALL_REPLICA_BYTES for one in sizes)
+    waves = max(-(-small // SMALL_MOVES_AT_ONCE), (len(moves) - small) / MOVES_AT_ONCE)
     nodes = sorted({*image.nodes, *(move.source.node for move in moves)})
     return Outlook(
         tuple(moves),
         {move.group: size.get(move.group, 0) for move in moves},
-        int(1000 * copying_s) + len(moves) * MOVE_MS // MOVES_AT_ONCE,
+        int(1000 * copying_s) + round(waves * MOVE_MS),
         _shares(nodes, before.items(), size),
         _shares(nodes, (after | dict(preferences or {})).items(), size),
     )

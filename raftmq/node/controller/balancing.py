@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable, plan_balance
-from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE
+from raftmq.core.metadata.cluster_operations import MoveSlots
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
 from raftmq.core.metadata.host_grouping import on_same_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
@@ -75,18 +75,20 @@ class Balancer:
     def next_moves(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
         """Return the events that start as many moves as the concurrency limit and the snapshot rate limit allow."""
         course = self._courses.get(operation.id)
-        room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
         if course is None or self._clock.tick() < course.resumes:
             return []
         begun: dict[GroupId, Event] = {}
-        size = 0
+        slots, size = MoveSlots(image, operation, course.size), 0
         for move in _due(image, course.plan):
-            if len(begun) >= room or size > self._bytes_per_s:
+            if size > self._bytes_per_s:
                 break
+            if not slots.has_room_for(move.group):
+                continue
             found = image.partition(move.group)
             assert found is not None, "the move is due"
             if move.group not in begun and move.source in movable(found[1], self._local_partitions.in_sync(move.group)):
                 begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
+                slots.take(move.group)
                 size += course.size.get(move.group, 0)
         return list(begun.values())
 

@@ -14,15 +14,17 @@ replica moves.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import fields
+from functools import partial
 
 import structlog
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, StoreId
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, StoreId, Tick
 from raftmq.core.metadata import cluster_operations
 from raftmq.core.metadata.balance import BalancePlan
+from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, SMALL_MOVES_AT_ONCE
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.host_grouping import host_of, with_processes
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
@@ -47,6 +49,8 @@ BUSY_INTERVAL_S = 0.05
 """The pause after a round that took a step."""
 CALL_TIMEOUT_MS = 3_000
 IDENTIFY_WITHIN_S = 2.0
+SIZES_VALID_MS = 30_000
+"""The replicas are measured again after this long, because a small one may have grown."""
 
 
 class Operations:
@@ -76,6 +80,8 @@ class Operations:
         self._balancing = Balancer(local_partitions, measuring, clock, snapshot_bytes_per_s)
         self._waits: dict[int, str] = {}
         self._stepped = False
+        self._sizes: tuple[Tick, Mapping[GroupId, int]] | None = None
+        """When the replicas were last measured for the running operations, and their sizes."""
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
@@ -249,12 +255,19 @@ class Operations:
 
     # -- driving -----------------------------------------------------------------------------------------------------
 
+    @property
+    def _timeout_ms(self) -> int:
+        """The time allowed for one step. It grows with the delays of overloaded nodes, or no step would ever end."""
+        replicas = self._local_partitions.replicas
+        return int(CALL_TIMEOUT_MS * replicas.adaptive_timeout.slack(replicas.me.node))
+
     async def run(self) -> None:
         while True:
             await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
             self._stepped = False
             while not self._local_partitions.leads(CONTROLLER_GROUP) or not self._controller.image.running():
                 self._waits.clear()
+                self._sizes = None
                 self._balancing.forget()
                 await self._controller.change()
             try:
@@ -265,7 +278,7 @@ class Operations:
                 _log.exception("driving operations failed")
 
     async def _round(self) -> None:
-        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        await self._local_partitions.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
         running = image.running()
         waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
@@ -287,21 +300,20 @@ class Operations:
     async def _drive(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Advance a cluster operation as far as is possible now, and return a description of what it is waiting for."""
         is_balance = operation.kind is OperationKind.BALANCE
-        next_moves = self._balancing.next_moves if is_balance else cluster_operations.next_moves
-        if operation.state is OperationState.RUNNING and next_moves(image, operation):
-            begun = await self._decide(lambda image: next_moves(image, operation))
-            self._balancing.began(operation, begun)
-            return "starting replica moves"
         moving = image.moves_of(operation.id)
+        if operation.state is OperationState.RUNNING and await self._begin_moves(image, operation, len(moving)):
+            return "starting replica moves"
         if moving:
             waits = await asyncio.gather(
                 *(self._reason_of(self._move(image, operation, partition)) for partition in moving)
             )
-            return "; ".join(
+            reasons = [
                 f"{image.groups[partition.group][0]}/{partition.partition}: {reason}"
                 for partition, reason in zip(moving, waits, strict=True)
                 if reason
-            )
+            ]
+            more = reasons[MOVES_AT_ONCE:]
+            return "; ".join(reasons[:MOVES_AT_ONCE]) + (f"; and {len(more)} more" if more else "")
         if operation.state is OperationState.CANCELLING:
             await self._end(operation, is_cancelled=True)
             return ""
@@ -321,6 +333,28 @@ class Operations:
         await self._end(operation)
         return ""
 
+    async def _begin_moves(self, image: MetadataImage, operation: OperationRecord, moving: int) -> bool:
+        """Start the replica moves that there is room for beside the `moving` ones, and return whether there were any.
+
+        Finding them takes a pass over all partitions, so this waits for room for half of the small moves.
+        """
+        if moving > SMALL_MOVES_AT_ONCE // 2:
+            return False
+        next_moves: Callable[[MetadataImage, OperationRecord], list[Event]] = self._balancing.next_moves
+        if operation.kind is not OperationKind.BALANCE:
+            size = await self._measured(image) if operation.moves > MOVES_AT_ONCE else None
+            next_moves = partial(cluster_operations.next_moves, size=size)
+        if not next_moves(image, operation):
+            return False
+        self._balancing.began(operation, await self._decide(lambda image: next_moves(image, operation)))
+        return True
+
+    async def _measured(self, image: MetadataImage) -> Mapping[GroupId, int]:
+        now = self._clock.tick()
+        if self._sizes is None or now - self._sizes[0] >= SIZES_VALID_MS:
+            self._sizes = now, (await self._measuring.survey(image)).size
+        return self._sizes[1]
+
     async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
         """Advance one partition's replica move by one Raft membership change, and return a description of what the move
         is waiting for.
@@ -328,7 +362,7 @@ class Operations:
         A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
         needs it.
         """
-        found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+        found = await self._groups.configuration(partition.group, self._timeout_ms)
         after = taken(partition.replicas_after)
         if operation.state is OperationState.CANCELLING or _is_lost(image, operation, partition):
             step = rollback_step(found, taken(partition.replicas), after)
@@ -336,7 +370,7 @@ class Operations:
             step = next_step(found, after)
         if step.target is not None:
             self._stepped = True
-            await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+            await self._groups.change(partition.group, found.index, step.target, self._timeout_ms)
             return "the group's membership is changing"
         if not step.arrived:
             return step.waits
@@ -391,7 +425,7 @@ class Operations:
 
     async def _decide(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> Sequence[Event]:
         self._stepped = True
-        return await self._controller.decide(decide, CALL_TIMEOUT_MS)
+        return await self._controller.decide(decide, self._timeout_ms)
 
 
 @frozen

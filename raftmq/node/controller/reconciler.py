@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from itertools import compress
+from operator import is_not
 
 import structlog
 
@@ -167,9 +169,9 @@ class Reconciler:
         if before is None or names is None or before.cluster_version != image.cluster_version:
             known = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
             return sorted({*image.groups, *known} - {CONTROLLER_GROUP})
-        topics = [topic for name in names for topic in (before.topics.get(name), image.topics.get(name)) if topic]
+        changed = [_changed_partitions(before.topics.get(name), image.topics.get(name)) for name in names]
         new = map(GroupId, range(before.next_group_id, image.next_group_id))
-        return sorted({*new, *(partition.group for topic in topics for partition in topic.partitions)})
+        return sorted({*new, *(partition.group for partitions in changed for partition in partitions)})
 
     def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
         """Reconcile the local replicas of these Raft groups with the metadata: queue missing ones for creation, remove
@@ -249,6 +251,15 @@ class Reconciler:
             return node is not None and not node.fenced and not self._replicas.heartbeats.is_dead(replica)
 
         return next(filter(is_up, partition.replicas), partition.replicas[0])
+
+
+def _changed_partitions(old: TopicRecord | None, new: TopicRecord | None) -> Iterable[PartitionRecord]:
+    """Return the partitions that a change of their topic may concern. A replica move concerns only its own."""
+    if old is None or new is None or old.topic_id != new.topic_id:
+        return [partition for topic in (old, new) if topic for partition in topic.partitions]
+    if old.settings is not new.settings or len(old.partitions) != len(new.partitions):
+        return new.partitions
+    return compress(new.partitions, map(is_not, old.partitions, new.partitions))
 
 
 def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:

@@ -6,6 +6,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata import cluster_operations, nodes, topics
+from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, SMALL_MOVES_AT_ONCE, SMALL_REPLICA_BYTES
 from raftmq.core.metadata.events import MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord
 from raftmq.core.metadata.topics import CreateTopic
@@ -80,3 +81,18 @@ def test_a_partition_that_no_live_node_can_take_holds_up_no_other() -> None:
     begun = next_moves(image)
     assert begun, "two of these have a node that is live and free"
     assert {image.groups[move.group][0] for move in begun} == {"orders"}
+
+
+@pytest.mark.parametrize(("small", "unknown"), [(0, 0), (5, 10), (50, 0)])
+def test_few_large_replicas_move_at_a_time_and_many_small_ones_beside_them(small: int, unknown: int) -> None:
+    image = cluster(3)
+    image = replayed(image, topics.create_topic(image, CreateTopic("orders", 60, 3), POLICY))
+    image = replayed(image, [registration(4)])
+    image = replayed(image, cluster_operations.drain_node(image, SOURCE, in_sync(image), 1))
+    groups = sorted(image.groups, reverse=True)
+    size = dict.fromkeys(groups[: 60 - unknown], SMALL_REPLICA_BYTES) | dict.fromkeys(groups[:small], 1000)
+    begun = cluster_operations.next_moves(image, draining(image), size)
+    image = replayed(image, begun)
+    are_small = [partition.group in groups[:small] for partition in image.moves_of(draining(image).id)]
+    assert (are_small.count(False), are_small.count(True)) == (MOVES_AT_ONCE, min(small, SMALL_MOVES_AT_ONCE))
+    assert not cluster_operations.next_moves(image, draining(image), size)

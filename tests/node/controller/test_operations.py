@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from raftmq.core.metadata.cluster_operations import SMALL_MOVES_AT_ONCE
 from raftmq.core.metadata.image import OperationRecord, OperationState, TopicRecord
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.errors import AlreadyExists, PreconditionFailed, RaftmqError, UnknownNode, UnknownTopic
@@ -257,7 +258,7 @@ def test_a_move_to_a_disk_that_is_lost_on_the_way_is_taken_back(cluster: Nodes) 
 
 def test_a_drain_that_is_cancelled_says_how_far_it_came_and_how_to_go_back(cluster: Nodes) -> None:
     controller = cluster.leader()
-    spec = CreateTopic("orders", partitions=8, replication_factor=3)
+    spec = CreateTopic("orders", partitions=2 * SMALL_MOVES_AT_ONCE, replication_factor=3)
     topic = cluster.do(controller, cluster.at(controller).create_topic(spec, 20_000))
 
     def held(node: int) -> int:
