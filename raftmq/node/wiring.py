@@ -171,6 +171,7 @@ class BackgroundTask(Protocol):
 class NodeCore(ReplicaEvents):
     """Owns all parts of a node, and receives everything that arrives from other nodes (``io_interfaces.Receiver``).
 
+    The constructor loads the replicas, and may run on any thread: no part may use the event loop before ``start``.
     Call ``start`` once, before anything else, and then run ``upkeep`` for as long as the node runs.
     """
 

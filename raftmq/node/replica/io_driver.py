@@ -142,7 +142,8 @@ class Driver:
         self._fatal_errors = FatalErrors(self.fail)
         self._replicas: ReplicaManager | None = None
         self._loop = asyncio.get_running_loop()
-        self._round_due = False
+        self._round_due = True
+        """It is true until ``start``, so that ``wake`` does nothing while another thread loads the replicas."""
         self._gathering: asyncio.TimerHandle | None = None
         """The timer of the round that is waiting for a sync to end."""
         self._syncing = 0
@@ -163,6 +164,7 @@ class Driver:
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
         self._writer.start()
+        self._round_due = False
         self.wake()
 
     async def stop(self) -> None:
