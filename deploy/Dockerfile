@@ -23,6 +23,6 @@ USER 10001:10001
 WORKDIR /var/lib/raftmq
 VOLUME /var/lib/raftmq/data
 EXPOSE 9401 9501 9601 9092 5672 9324
-HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["python3", "/opt/raftmq/healthcheck.py"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=10m CMD ["python3", "/opt/raftmq/healthcheck.py"]
 ENTRYPOINT ["raftmq"]
 CMD ["serve"]

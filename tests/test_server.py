@@ -11,7 +11,10 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -230,6 +233,31 @@ async def test_a_node_that_is_stopped_has_not_failed(tmp_path: Path) -> None:
     await node.start()
     await node.stop()
     assert not node.failed.done()
+
+
+async def test_health_checks_are_answered_while_replicas_are_loaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = alone(tmp_path).node(ONE)
+    answers: list[tuple[int, str]] = []
+    build = NodeCore.__init__
+
+    def ask_and_build(*arguments: Any, **options: Any) -> None:
+        for path in ("/healthz", "/readyz"):
+            with closing(HTTPConnection("127.0.0.1", config.entry.http_port, timeout=60)) as connection:
+                connection.request("GET", path)
+                response = connection.getresponse()
+                answers.append((response.status, response.read().decode()))
+        build(*arguments, **options)
+
+    monkeypatch.setattr(NodeCore, "__init__", ask_and_build)
+    node = Node(config, lambda: 0)
+    try:
+        await node.start()
+    finally:
+        await node.stop()
+    assert [status for status, _ in answers] == [200, 503]
+    assert "[-] replicas" in answers[1][1]
 
 
 async def test_sigterm_ends_it_in_order(single: LocalCluster) -> None:

@@ -162,8 +162,7 @@ class Node:
                 "the node restarts and catches up from the others"
             )
         observed.formation = self._formation
-        peers.join_cluster(self._formation.cluster_id)
-        node_core = await self._assemble(store, info, self._formation)
+        node_core = await self._assemble(store, info, self._formation, peers)
         client_servers = await self._serve_clients(node_core)
         closers.push_async_callback(node_core.hand_over)
         for server in client_servers:
@@ -298,7 +297,7 @@ class Node:
         self._closers.push_async_callback(peers.close)
         return peers
 
-    async def _assemble(self, store: DiskStore, info: PeerInfo, formation: Formation) -> NodeCore:
+    async def _assemble(self, store: DiskStore, info: PeerInfo, formation: Formation, peers: PeerServer) -> NodeCore:
         limits = OutboxLimits(max_bytes=self._config.cluster.limits.peer_queue_bytes)
         rng = random.Random()
         transport = self._observed.transport = GrpcTransport(
@@ -306,7 +305,8 @@ class Node:
         )
         self._closers.push_async_callback(transport.close)
         driver = self._driver = self._observed.driver = Driver(store, self._failed)
-        node_core = self._node_core = NodeCore(
+        build = partial(
+            NodeCore,
             self._config,
             formation,
             store=store,
@@ -326,6 +326,8 @@ class Node:
             ),
             audit=None if self._config.cluster.permissions is None else self._open_audit_log(store),
         )
+        node_core = self._node_core = await self._load(build)
+        peers.join_cluster(formation.cluster_id)  # only now, because what peers send first must not be dropped
         node_core.start()
         driver.start(node_core.replicas)
         self._observed.node_core = node_core
@@ -337,6 +339,24 @@ class Node:
         memory.start()
         await self._maintain_disk(store, node_core, driver)
         return node_core
+
+    async def _load(self, build: Callable[[], NodeCore]) -> NodeCore:
+        """Build the node's core, which loads all replicas, on a thread, so that health checks are answered meanwhile.
+
+        Nothing else can reach the core until it is returned, and its parts use the event loop only once it has started.
+        """
+
+        def load() -> NodeCore:
+            gc.disable()  # a collection would visit all that was loaded so far, and block every thread meanwhile
+            try:
+                return build()
+            finally:
+                gc.freeze()
+                gc.enable()
+
+        loading = asyncio.create_task(asyncio.to_thread(load), name="load")
+        self._closers.push_async_callback(asyncio.wait, [loading])  # the disk must stay open for as long as it is read
+        return await asyncio.shield(loading)
 
     def _slack(self, node: NodeId) -> float:
         return 1.0 if self._node_core is None else self._node_core.replicas.adaptive_timeout.slack(node)
@@ -504,6 +524,7 @@ async def _serve(node: Node, sink: LogSink) -> int:
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
+    gc.collect()  # loading the replicas makes all objects permanent, so the garbage of the imports has to go first
     starting = asyncio.create_task(node.start(), name="start")
     stop = asyncio.create_task(stopping.wait(), name="stop")
     ends: set[asyncio.Future[Any]] = {stop, node.failed}

@@ -41,6 +41,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import cached_property
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -182,8 +183,11 @@ class DiskEpochs:
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_lost = False
         """Whether this disk was restored from an older copy. If so, this node drops the frames of all other nodes."""
-        self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
+
+    @cached_property
+    def _failed(self) -> asyncio.Future[None]:
+        return asyncio.get_running_loop().create_future()
 
     def witnessed(self, disk: StoreId) -> Epoch | None:
         """Return the newest rollback-detection marker (epoch) that this node has stored for a peer's `disk`, or

@@ -94,7 +94,8 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     if state.halted:
         yield "replicas", False, _halted(state.halted)
     else:
-        yield "replicas", state.replicas_open, "open" if state.replicas_open else "not open yet"
+        closed = "being loaded from the disk" if state.formed else "not open yet"
+        yield "replicas", state.replicas_open, "open" if state.replicas_open else closed
     known = state.controller is not None
     unknown = f"no leader is known{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown

@@ -63,6 +63,7 @@ def test_the_rendered_chart_serves_clients_inside_and_outside(tmp_path: Path) ->
     objects = _render()
     stateful_set = objects["StatefulSet", "raftmq"]["spec"]
     (container,) = stateful_set["template"]["spec"]["containers"]
+    assert container["startupProbe"]["httpGet"] == container["livenessProbe"]["httpGet"]
     _write_volumes(objects, stateful_set["template"]["spec"], tmp_path)
     names = [f"raftmq-{index}.{stateful_set['serviceName']}.shop.svc.cluster.local" for index in range(3)]
     with hosts((*NODE_ADDRESSES, "10.0.0.20", "10.0.0.1"), tmp_path / "hosts") as (*node_hosts, inside, outside):

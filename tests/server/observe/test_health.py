@@ -45,7 +45,7 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
             "cluster: this node was removed: stop it, or empty its data directory and add it again",
         ),
         (replace(WELL, trouble="this node is refused: upgrade it"), "cluster: this node is refused: upgrade it"),
-        (replace(WELL, replicas_open=False), "replicas: not open yet"),
+        (replace(WELL, replicas_open=False), "replicas: being loaded from the disk"),
         (replace(WELL, controller=None), "controller: no leader is known"),
         (
             replace(WELL, controller=None, missing="node 2 is down"),

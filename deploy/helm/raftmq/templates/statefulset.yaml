@@ -72,6 +72,12 @@ spec:
             - {name: kafka, containerPort: 9092}
             - {name: amqp, containerPort: 5672}
             - {name: sqs, containerPort: 9324}
+          # The other probes begin once the node answers. Recovering a slow disk after a crash can delay that.
+          startupProbe:
+            httpGet: {path: /healthz, port: console, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 300
           # A node without a quorum is not ready, but a restart would not help it.
           livenessProbe:
             httpGet: {path: /healthz, port: console, scheme: HTTPS}
