@@ -165,7 +165,7 @@ def fill(
 ) -> tuple[int, int]:
     """Write the metadata and all replicas of `node` to its empty disk. Returns the number of partitions and of
     bytes."""
-    me, writer = plan.disks[node], _Writer(store, on_progress)
+    me, writer = plan.disks[node], BulkWriter(store, on_progress)
     _write_metadata(writer, backup, plan)
     held, ends = _write_empty(writer, backup, plan, me), backup.ends()
     for partition in backup.partitions:
@@ -194,7 +194,7 @@ def fill(
     return held, writer.bytes
 
 
-def _write_empty(writer: _Writer, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
+def _write_empty(writer: BulkWriter, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
     """Write an empty replica, as for a new topic, for each of this node's partitions that is missing from the backup.
     Returns the number of replicas written.
     """
@@ -208,7 +208,7 @@ def _write_empty(writer: _Writer, backup: Backup, plan: RestorePlan, me: Replica
     return written
 
 
-def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
+def _write_metadata(writer: BulkWriter, backup: Backup, plan: RestorePlan) -> None:
     generation = METADATA_GENERATION
     for part in backup.metadata_entries():
         writer.write([PutEntries(generation, part.entries)])
@@ -237,7 +237,7 @@ def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogApp
     )
 
 
-class _Writer:
+class BulkWriter:
     """Writes to the node's RocksDB store, and syncs after every `SYNC_BYTES` bytes: data that is not synced stays in
     memory.
     """
