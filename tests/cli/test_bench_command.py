@@ -92,3 +92,20 @@ async def test_what_kills_nodes_on_nodes_of_its_own(tmp_path: Path) -> None:
         assert len(alone.usage) == 3
         assert len(stage.processes) == 2
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.slow
+async def test_scale_measures_every_part_and_removes_its_nodes(raftmq_command: Command, tmp_path: Path) -> None:
+    sizes = ("--volume", "2", "--volume", "4", "--churn", "9", "--entries", "5000", "--dead-letters", "3000")
+    times = ("--quiet-for", "0.1s", "--wait", "0.1s")
+    directory = tmp_path / "scale"
+    ended = await raftmq_command(
+        "bench", "scale", *sizes, "--ids", "12000", *times, "--directory", str(directory), "--json"
+    )
+    assert ended.code == OK, ended.err
+    assert [check["passed"] for check in ended.document["checks"]] == [True] * 7
+    figures = {figure["name"]: figure for figure in ended.document["figures"]}
+    assert len(figures) == 16
+    assert figures["disk use before the topic is deleted"]["value"] >= 4
+    assert figures["CPU time of a start"]["ratio"] > 0
+    assert not list(directory.iterdir())

@@ -21,6 +21,7 @@ from raftmq.cli.commands.bench.latency import latency
 from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import restart
+from raftmq.cli.commands.bench.scale import scale
 from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.soak import soak
 from raftmq.cli.commands.bench.suite import everything
@@ -39,6 +40,7 @@ app.command()(benchmark_command(failover, kills_nodes=True))
 app.command()(benchmark_command(idle, without=("chart",)))
 app.command()(benchmark_command(restart, without=("chart",), kills_nodes=True))
 app.command()(benchmark_command(soak))
+app.command()(scale)
 app.command("all")(everything)
 
 

@@ -164,7 +164,7 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
                 nodes = None if target.bootstrap else LocalCluster(load(target.config), config_file=target.config)
                 yield BenchCluster(client, target.addresses, nodes, own=False)
         return
-    folder = await asyncio.to_thread(_new_folder, directory)
+    folder = await asyncio.to_thread(new_folder, directory)
     config = configuration(target.config, folder)
     if tls:
         config = closed(config, folder)
@@ -185,7 +185,7 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
         await asyncio.to_thread(shutil.rmtree, folder)
 
 
-def _new_folder(directory: Path) -> Path:
+def new_folder(directory: Path) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     return Path(tempfile.mkdtemp(prefix="run-", dir=directory)).resolve()
 

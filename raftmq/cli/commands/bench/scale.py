@@ -1,0 +1,313 @@
+"""``raftmq bench scale`` measures the costs of a node that must not grow with the amount of its data."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, field
+from enum import StrEnum
+from itertools import pairwise
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.command_runner import JsonOption, run
+from raftmq.cli.commands.bench import bulk_data
+from raftmq.cli.commands.bench.bulk_data import RECORD_BYTES, append, large_batches
+from raftmq.cli.commands.bench.harness import DIRECTORY
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Floor, Result
+from raftmq.cli.commands.bench.watched_node import NODE, Start, WatchedNode, watched_node
+from raftmq.cli.duration_options import duration_option
+from raftmq.cli.exit_codes import ExitCode
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId
+from raftmq.settings import QueueSettings
+
+PARTITIONS = 3
+VOLUMES_MEGABYTES = (1000, 10_000)
+IDS_MAX = 1_000_000
+"""The most deduplication ids that a partition remembers."""
+IDS_KEPT_MS = 3_600_000
+WINDOW_SET_SECONDS = 2.0
+"""A new partition has the default deduplication window until its leader has logged the configured one."""
+RETAINED_SHARE = 20
+"""The busy topic retains one part in this many of what passes through it."""
+QUIET_RECORD_EVERY_BYTES = 8 * MEGABYTE
+GROUP = "work"
+
+
+class Part(StrEnum):
+    WRITES = "writes"
+    DELETION = "deletion"
+    RETENTION = "retention"
+    ENTRIES = "entries"
+    DEAD_LETTERS = "dead-letters"
+    IDS = "ids"
+    BACKUP = "backup"
+
+
+@frozen
+class Sizes:
+    """The amounts of data for one run. `volumes` are in bytes and ascending, and `churn` is in bytes."""
+
+    volumes: tuple[int, ...]
+    churn: int
+    entries: int
+    dead_letters: int
+    ids: int
+
+
+def scale(
+    parts: Annotated[
+        list[Part] | None, typer.Option("--part", help="Run only this part. Repeat the option to run several.")
+    ] = None,
+    volumes: Annotated[
+        list[int] | None,
+        typer.Option(
+            "--volume",
+            min=1,
+            metavar="MB",
+            help="Measure the bytes written when the node holds this many megabytes. Repeat the option for several "
+            "sizes; the default is 1000 and 10000. The largest is also the size of the deleted topic.",
+        ),
+    ] = None,
+    churn: Annotated[
+        int, typer.Option(min=1, metavar="MB", help="Megabytes that pass through the topic with a retention limit.")
+    ] = 2000,
+    entries: Annotated[int, typer.Option(min=PARTITIONS, help="Number of log entries to start with.")] = 20_000_000,
+    dead_letters: Annotated[int, typer.Option(min=1, help="Number of dead letters to start with.")] = 1_000_000,
+    ids: Annotated[int, typer.Option(min=1, max=IDS_MAX, help="Number of deduplication ids to start with.")] = IDS_MAX,
+    quiet_ms: Annotated[
+        int, duration_option("--quiet-for", "How long the node must write nothing to count as settled.", low=100)
+    ] = 30_000,
+    wait_ms: Annotated[
+        int, duration_option("--wait", "How long to wait for disk space to be freed.", low=100)
+    ] = 60_000,
+    directory: Annotated[
+        Path, typer.Option("--directory", metavar="DIR", help="The directory for the data of the temporary nodes.")
+    ] = DIRECTORY,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure disk writes, disk use, start time, freezes and memory on a temporary node that holds much data.
+
+    With the default sizes, this takes about half an hour and needs 25 GB of free disk space.
+    """
+    in_bytes = tuple(sorted({volume * MEGABYTE for volume in volumes or VOLUMES_MEGABYTES}))
+    sizes = Sizes(in_bytes, churn * MEGABYTE, entries, dead_letters, ids)
+
+    async def command() -> None:
+        result = await ScaleRun(parts or [*Part], sizes, directory, quiet_ms / 1000, wait_ms / 1000).measure()
+        if as_json:
+            output.show_json(result.as_json())
+        else:
+            output.show(result.render())
+        if not result.passed:
+            raise typer.Exit(ExitCode.FAILED)
+
+    run(command)
+
+
+@dataclass
+class ScaleRun:
+    """One run of the benchmark. Records, retention and state are each measured on a new node."""
+
+    parts: Collection[Part]
+    sizes: Sizes
+    directory: Path
+    quiet_seconds: float
+    wait_seconds: float
+    _figures: list[Figure] = field(default_factory=list)
+    _checks: list[Check] = field(default_factory=list)
+    _settings: list[str] = field(default_factory=list)
+    _records: dict[str, int] = field(default_factory=dict)
+    """The topics of the node whose start is measured, each with its number of records."""
+
+    async def measure(self) -> Result:
+        for parts, measure in (
+            ({Part.WRITES, Part.DELETION}, self._records_on_disk),
+            ({Part.RETENTION}, self._retention),
+            ({Part.ENTRIES, Part.DEAD_LETTERS, Part.IDS, Part.BACKUP}, self._state),
+        ):
+            if not parts.isdisjoint(self.parts):
+                async with watched_node(self.directory, self.quiet_seconds) as node:
+                    await measure(node)
+        return Result("scale", ", ".join(["one node", *self._settings]), self._figures, checks=self._checks)
+
+    def _report(self, name: str, value: float, unit: str, floor: Floor | None = None) -> None:
+        """Add a figure, and print it at once, because a run takes long."""
+        self._figures.append(figure := Figure(name, value, unit, floor))
+        output.notice(f"{name}: {figure}")
+
+    def _expect(self, name: str, found: int, expected: int) -> None:
+        self._checks.append(Check(name, found == expected, f"found {found:,} of {expected:,}"))
+
+    # -- the disk ----------------------------------------------------------------------------------------------------
+
+    async def _records_on_disk(self, node: WatchedNode) -> None:
+        """Fill a topic to each volume, measuring the same amount of writes just below each, and then delete it."""
+        volumes, topic, held = self.sizes.volumes, "records", 0
+        self._settings.append(f"{_megabytes(volumes[-1])} in records of {RECORD_BYTES:,} B")
+        await node.client.admin.create_topic(topic, partitions=PARTITIONS)
+        steps = (later - earlier for earlier, later in pairwise(volumes))
+        window = min([volumes[0] // 2, *steps])
+        for volume in volumes if Part.WRITES in self.parts else ():
+            await append(node.client, topic, large_batches(volume - window - held), PARTITIONS)
+            before = await node.settle()
+            await append(node.client, topic, large_batches(window), PARTITIONS)
+            written, held = (await node.settle()).written_bytes - before.written_bytes, volume
+            self._report(f"bytes written per payload byte at {_megabytes(volume)}", written / window, "")
+        await append(node.client, topic, large_batches(volumes[-1] - held), PARTITIONS)
+        self._expect("records", await _count(node, topic), volumes[-1] // RECORD_BYTES)
+        if Part.DELETION in self.parts:
+            self._report("disk use before the topic is deleted", node.disk_bytes() / MEGABYTE, "MB")
+            async with node.watching() as freezes:
+                await node.client.admin.delete_topic(topic)
+                used = await self._disk_use(node, retained=0)
+            self._report("disk use after the topic is deleted", used / MEGABYTE, "MB")
+            self._report("longest freeze while the topic is deleted", freezes.longest_seconds * 1000, "ms")
+
+    async def _retention(self, node: WatchedNode) -> None:
+        """Pass records through a topic with a retention limit, while a quiet topic keeps a record now and then."""
+        churn, client = self.sizes.churn, node.client
+        retained = churn // RETAINED_SHARE
+        self._settings.append(f"{_megabytes(churn)} through a topic that retains {_megabytes(retained)}")
+        await client.admin.create_topic("busy", partitions=1, retention_bytes=retained)
+        await client.admin.create_topic("quiet", partitions=1)
+        rounds = range(0, churn, QUIET_RECORD_EVERY_BYTES)
+        for passed in rounds:
+            await append(client, "busy", large_batches(min(QUIET_RECORD_EVERY_BYTES, churn - passed)))
+            await append(client, "quiet", large_batches(RECORD_BYTES))
+        floor = Floor("the retention limit", retained / MEGABYTE)
+        self._report("disk use after retention", await self._disk_use(node, retained) / MEGABYTE, "MB", floor)
+        self._expect("records of the busy topic", await _count(node, "busy"), churn // RECORD_BYTES)
+        self._expect("records of the quiet topic", await _count(node, "quiet"), len(rounds))
+
+    async def _disk_use(self, node: WatchedNode, retained: int) -> int:
+        """Return the node's disk use after the allowed wait, or as soon as it exceeds `retained` bytes by little."""
+        deadline = time.monotonic() + self.wait_seconds
+        while True:
+            await asyncio.sleep(min(1.0, self.wait_seconds))
+            used = await asyncio.to_thread(node.disk_bytes)
+            if used <= retained * 1.2 + 10 * MEGABYTE or time.monotonic() >= deadline:
+                return used
+
+    # -- starts, memory and freezes ----------------------------------------------------------------------------------
+
+    async def _state(self, node: WatchedNode) -> None:
+        """Add each kind of state in turn, and then restart the node, back it up and delete the state."""
+        await self._restart(node)  # this fills the page cache, as it is filled for the later starts
+        empty = latest = await self._restart(node)
+        if Part.ENTRIES in self.parts:
+            await self._add_entries(node)
+            latest = await self._restart(node)
+        for part, name, add in (
+            (Part.DEAD_LETTERS, f"{self.sizes.dead_letters:,} dead letters", self._add_dead_letters),
+            (Part.IDS, f"{self.sizes.ids:,} deduplication ids", self._add_ids),
+        ):
+            if part in self.parts:
+                self._settings.append(name)
+                latest = await self._memory_of(node, name, add)
+        for name, value, baseline in (
+            ("CPU time of a start", latest.cpu_seconds, empty.cpu_seconds),
+            ("time until a started node serves all its data", latest.seconds, empty.seconds),
+            ("time until a started node answers /healthz", latest.healthy_seconds, empty.healthy_seconds),
+        ):
+            self._report(name, value, "s", Floor("an empty node", baseline))
+        floor = Floor("an empty node", empty.freeze_seconds * 1000)
+        self._report("longest freeze during a start", latest.freeze_seconds * 1000, "ms", floor)
+        await self._verify_state(node)
+        if Part.BACKUP in self.parts:
+            async with node.watching() as freezes:
+                error = await node.back_up()
+            self._checks.append(Check("backup", not error, error or "the command succeeded"))
+            self._report("longest freeze during a backup", freezes.longest_seconds * 1000, "ms")
+        if self._records:
+            await self._delete_state(node)
+
+    async def _restart(self, node: WatchedNode) -> Start:
+        await node.settle()
+        await node.stop(kill=True)
+        return await node.start(lambda: self._serves(node))
+
+    async def _serves(self, node: WatchedNode) -> bool:
+        if Part.DEAD_LETTERS in self._records:
+            await _dead_letters(node)
+        counts = {topic: await _count(node, topic) for topic in self._records}
+        return counts == self._records and (await node.client.cluster.describe()).controller is not None
+
+    async def _memory_of(self, node: WatchedNode, name: str, add: Callable[[WatchedNode], Awaitable[None]]) -> Start:
+        """Report how much `add` raises the node's memory, before and after a restart, and return that restart."""
+        before = (await node.settle()).memory_bytes
+        await add(node)
+        self._report(f"memory for {name}", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB")
+        await node.stop(kill=True)
+        start = await node.start(lambda: self._serves(node))
+        self._report(
+            f"memory for {name} after a restart", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB"
+        )
+        return start
+
+    async def _add_entries(self, node: WatchedNode) -> None:
+        topic, total = Part.ENTRIES.value, self.sizes.entries
+        self._settings.append(f"{total:,} log entries")
+        await node.client.admin.create_topic(topic, partitions=PARTITIONS)
+        await bulk_data.add_one_entry_each(node.address, topic, PARTITIONS)
+        replicas = await node.client.cluster.list_replicas(NODE)
+        groups = [GroupId(replica.group_id) for replica in replicas if replica.topic == topic]
+        await node.stop(kill=False)
+        await asyncio.to_thread(bulk_data.repeat_entries, node.directory, NODE, groups, total - PARTITIONS)
+        self._records[topic] = total
+        await node.start(lambda: self._serves(node))
+
+    async def _add_dead_letters(self, node: WatchedNode) -> None:
+        topic, settings = Part.DEAD_LETTERS.value, QueueSettings(retention="delete_on_ack")
+        await node.client.admin.create_topic(topic, partitions=1, queue_groups={GROUP: settings})
+        await bulk_data.add_dead_letters(node.client, topic, GROUP, self.sizes.dead_letters)
+        self._records[topic] = self.sizes.dead_letters
+
+    async def _add_ids(self, node: WatchedNode) -> None:
+        topic = Part.IDS.value
+        await node.client.admin.create_topic(
+            topic, partitions=1, message_id_window_count=IDS_MAX, message_id_window_ms=IDS_KEPT_MS
+        )
+        await asyncio.sleep(WINDOW_SET_SECONDS)
+        await bulk_data.add_ids(node.address, topic, self.sizes.ids)
+        self._records[topic] = self.sizes.ids
+
+    async def _verify_state(self, node: WatchedNode) -> None:
+        if Part.ENTRIES in self.parts:
+            self._expect("log entries", await _count(node, Part.ENTRIES.value), self.sizes.entries)
+        if Part.DEAD_LETTERS in self.parts:
+            self._expect("dead letters", await _dead_letters(node), self.sizes.dead_letters)
+        if Part.IDS in self.parts:
+            oldest = min(self.sizes.ids, 1000)
+            await bulk_data.add_ids(node.address, Part.IDS.value, oldest)
+            appended = await _count(node, Part.IDS.value) - self.sizes.ids
+            self._expect("the oldest ids, sent again", oldest - appended, oldest)
+
+    async def _delete_state(self, node: WatchedNode) -> None:
+        async with node.watching() as freezes:
+            if Part.DEAD_LETTERS in self.parts:
+                await node.client.queues.delete_group(Part.DEAD_LETTERS.value, GROUP)
+                await node.settle()
+            for topic in self._records:
+                await node.client.admin.delete_topic(topic)
+            await node.settle()
+        self._report("longest freeze while that state is deleted", freezes.longest_seconds * 1000, "ms")
+
+
+async def _count(node: WatchedNode, topic: str) -> int:
+    """Return how many records were ever appended to `topic`."""
+    return sum(bounds.high_watermark for bounds in await node.client.list_offsets(topic))
+
+
+async def _dead_letters(node: WatchedNode) -> int:
+    _, partitions = await node.client.queues.describe_group(Part.DEAD_LETTERS.value, GROUP)
+    return sum(counts.parked for counts in partitions)
+
+
+def _megabytes(size: int) -> str:
+    return f"{size / MEGABYTE:,g} MB"
