@@ -606,6 +606,8 @@ class NodeCore(ReplicaEvents):
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         self.elections.started_over += 1
+        if group == CONTROLLER_GROUP and self._started:
+            self.controller.keep_image()
         _log.error("damaged replica is rebuilt", group=group, reason=reason)
 
     def replica_halted(self, replica: Replica) -> None:

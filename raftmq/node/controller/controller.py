@@ -95,6 +95,7 @@ class Controller:
         )
         self._replay = ReplayProgress(local_partitions.replicas)
         self._is_reported_removed = False
+        self._kept_image: MetadataImage | None = None
         self._capacity = Capacity(
             local_partitions.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms
         )
@@ -123,7 +124,19 @@ class Controller:
     def image(self) -> MetadataImage:
         """The metadata as of the last entry applied on this node; an empty metadata image before the first entry."""
         replica = self._local_partitions.replicas.group(CONTROLLER_GROUP)
-        return replica.machine.image if replica is not None and isinstance(replica.machine, MetadataMachine) else _EMPTY
+        if replica is None or not isinstance(replica.machine, MetadataMachine):
+            return _EMPTY
+        if self._kept_image is not None:
+            is_rebuilding = replica.row.suspect or replica.machine.applied_index < replica.node.commit_index
+            if is_rebuilding and replica.machine.image.version < self._kept_image.version:
+                return self._kept_image
+            self._kept_image = None
+        return replica.machine.image
+
+    def keep_image(self) -> None:
+        """Go on serving the present metadata while its damaged replica is rebuilt. Replaying the log from its start
+        would bring back deleted users, topics and permissions for a moment."""
+        self._kept_image = self.image
 
     def is_current(self) -> bool:
         """Return whether this node's copy of the metadata is up to date, as far as this node can tell.

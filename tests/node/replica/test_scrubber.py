@@ -114,3 +114,17 @@ def test_the_rate_is_limited_and_a_restart_continues_where_it_was(alone, monkeyp
     second = second_scrubber(alone, 1 << 40)
     alone.until(lambda: first.passes == second.passes == 1)
     assert second.verified_bytes < first.verified_bytes - 4_000
+
+
+def test_a_node_keeps_its_metadata_while_it_rebuilds_their_replica(cluster):
+    number = cluster.others(cluster.leader())[0]
+    generation, node, image = cluster.group(number).generation, cluster.nodes[number], cluster.image(number)
+    assert node.store.disk.files.damage(f"{generation}-", node.peek(generation, 2).row, 100)
+
+    def is_whole_again():
+        assert cluster.image(number).version >= image.version
+        return cluster.group(number).generation != generation and not cluster.group(number).row.suspect
+
+    cluster.until(is_whole_again)
+    cluster.create_topic("invoices")
+    cluster.until(lambda: cluster.image(number).topics.keys() == {"orders", "invoices"})

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import NoReturn
 
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
-from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.testing.history.history import History, Metadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
 from raftmq.testing.history.properties.log_integrity import delivered, read_whole
@@ -67,9 +66,9 @@ class ServedMetadata(Invariant):
         self._write(process, 0, (), {}, "")
 
     def saw(self, sight: ReplicaObservation) -> None:
-        if sight.group_id != CONTROLLER_GROUP or not isinstance(sight.group.machine, MetadataMachine):
+        if sight.group_id != CONTROLLER_GROUP:
             return
-        image = sight.group.machine.image
+        image = sight.process.core.controller.image
         number = self._number(sight.process)
         if image.version == self._seen.get(number):
             return
