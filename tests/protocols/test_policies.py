@@ -83,6 +83,25 @@ def test_a_changed_overflow_reaches_a_publisher_on_another_node(cluster: FrontEn
     cluster.run(scenario())
 
 
+@pytest.mark.parametrize("by_policy", [True, False])
+def test_a_quorum_queue_drops_its_oldest_message_despite_reject_publish_dlx(
+    cluster: FrontEndCluster, by_policy: bool
+) -> None:
+    queue, limits = f"quorum-{by_policy}", {"max-length": 2, "overflow": "reject-publish-dlx"}
+
+    async def scenario() -> None:
+        async with cluster.grpc() as client, cluster.amqp(1) as amqp:
+            if by_policy:
+                await client.policies.set(queue, f"^{queue}$", limits)
+            arguments = {} if by_policy else {f"x_{key}": value for key, value in limits.items()}
+            await amqp.declare(queue, x_queue_type="quorum", **arguments)
+            await amqp.publish(queue, b"1", b"2", b"3")
+            await asyncio.sleep(SETTLE_S)
+            assert (amqp.refused, await amqp.drain(queue)) == ([], [b"2", b"3"])
+
+    cluster.run(scenario())
+
+
 def test_a_length_of_zero_with_reject_publish_lets_consumers_drain_the_queue(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:

@@ -154,6 +154,13 @@ def queue_type(arguments: Mapping[str, Any]) -> str:
     return QUORUM if arguments.get("x-queue-type") == QUORUM else CLASSIC
 
 
+def overflow_of(requested: str, arguments: Mapping[str, Any]) -> str:
+    """Return the overflow behavior of an AMQP queue. RabbitMQ's quorum queues accept ``reject-publish-dlx``, but drop
+    their oldest message instead.
+    """
+    return "drop-head" if requested == "reject-publish-dlx" and queue_type(arguments) == QUORUM else requested
+
+
 def effective_arguments(arguments: Mapping[str, Any], definition: Definition) -> dict[str, Any]:
     """Return the ``x-`` arguments that are in force for an AMQP queue."""
     own = {name.removeprefix("x-"): value for name, value in arguments.items()}
@@ -195,6 +202,7 @@ def _with_length_limits(
     overflow = definition.get(OVERFLOW, "drop-head")
     if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
         overflow = arguments["x-overflow"]
+    overflow = overflow_of(overflow, arguments or {})
     settings = own
     if 0 in limits.values():  # In the settings, 0 would mean no limit.
         if arguments is not None and overflow == "drop-head":  # The AMQP listener enforces it with a TTL.

@@ -17,7 +17,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata import policy_definitions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
-from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS, overflow_of
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import field_tables
@@ -81,11 +81,13 @@ class Declaration:
     @property
     def rejects_overflow(self) -> bool:
         """Whether a full queue rejects new messages, instead of dropping its oldest ones."""
-        return self.arguments.get("x-overflow") in ("reject-publish", "reject-publish-dlx")
+        return overflow_of(self.arguments.get("x-overflow", "drop-head"), self.arguments) != "drop-head"
 
     @property
     def dead_letters_overflow(self) -> bool:
-        """Whether the messages that a full queue rejects are also dead-lettered."""
+        """Whether the messages that a full queue rejects are also dead-lettered. This includes quorum queues, because
+        one that an earlier release created still rejects messages.
+        """
         return self.arguments.get("x-overflow") == "reject-publish-dlx"
 
     @property
