@@ -17,7 +17,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata import policy_definitions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
-from raftmq.core.metadata.policy_definitions import AT_ONCE_MS, overflow_of
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS, QUORUM, overflow_of, queue_type
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import field_tables
@@ -32,6 +32,10 @@ LEASE_MS = 10_000
 """The lease time. After a node dies, its consumers' messages are redelivered when this has passed."""
 QUORUM_DELIVERY_LIMIT = 20
 """The ``x-delivery-limit`` of a quorum queue that sets none, as in RabbitMQ 4."""
+QUORUM_NORMAL_PRIORITY_MAX = 4
+"""In a quorum queue, messages with a higher priority than this overtake the others, as in RabbitMQ 4."""
+QUORUM_PRIORITY_TURNS = 3
+"""One in this many deliveries of a quorum queue takes its oldest message, so that normal messages do not starve."""
 DEFAULT_EXCHANGE = policy_definitions.DEFAULT_EXCHANGE
 """The name of the default (nameless) exchange in settings and ACLs."""
 BUILT_IN = {
@@ -110,11 +114,18 @@ class Declaration:
         """
         return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
 
+    @property
+    def has_two_priorities(self) -> bool:
+        """Whether this is a quorum queue without ``x-max-priority``, which has a normal and a high priority."""
+        return queue_type(self.arguments) == QUORUM and "x-max-priority" not in self.arguments
+
     def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
         """Map an AMQP message priority, capped by ``x-max-priority``, to a raftmq record priority from 0 to `highest`.
 
         If the queue has more levels than that, they are spread evenly, and 0 stays below all others.
         """
+        if self.has_two_priorities:
+            return int(requested > QUORUM_NORMAL_PRIORITY_MAX)
         most: int = self.arguments.get("x-max-priority", 0)
         return min(requested, most) if most <= highest else -(-min(requested, most) * highest // most)
 
@@ -287,6 +298,7 @@ def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) ->
         overflow="drop_oldest" if is_limited and not declared.rejects_overflow else "reject",
         depth_counts_leased=False,
         depth_values_only=bool(given.get("x-max-length-bytes")),
+        priority_turns=QUORUM_PRIORITY_TURNS if declared.has_two_priorities else 0,
         single_active_worker=given.get("x-single-active-consumer", False),
         dead_letter_exchange="" if exchange is None else vhost.broker_name(exchange or DEFAULT_EXCHANGE),
         dead_letter_routing_key=given.get("x-dead-letter-routing-key", ""),
