@@ -19,6 +19,8 @@ class VirtualHostDescription:
     """The beginning of its topic and exchange names, such as "live~". It is empty for "/"."""
     topics: int
     exchanges: int
+    default_queue_type: str = ""
+    """The type of durable queues that are declared without one. It is empty if it was never set, and then "classic"."""
 
 
 class VirtualHostAdmin(ClientPart):
@@ -28,6 +30,16 @@ class VirtualHostAdmin(ClientPart):
         """Create a virtual host, unless it exists. Raises InvalidArgument, or ClusterTooOld during an upgrade."""
         request = checked(admin_pb2.CreateVirtualHostRequest)(name=name)
         await self._write(lambda node: node.admin.CreateVirtualHost, request, timeout_ms)
+
+    async def alter_virtual_host(
+        self, name: str, *, default_queue_type: str, timeout_ms: int = DEFAULT_TIMEOUT_MS
+    ) -> None:
+        """Set the type, "classic" or "quorum", of durable queues that AMQP clients declare without ``x-queue-type``.
+
+        Existing queues keep their type. Raises InvalidArgument, NotFound, or ClusterTooOld during an upgrade.
+        """
+        request = checked(admin_pb2.AlterVirtualHostRequest)(name=name, default_queue_type=default_queue_type)
+        await self._write(lambda node: node.admin.AlterVirtualHost, request, timeout_ms)
 
     async def delete_virtual_host(
         self, name: str, *, force: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS

@@ -991,6 +991,7 @@ class VirtualHost(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     EXCHANGES_FIELD_NUMBER: _builtins.int
+    DEFAULT_QUEUE_TYPE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     prefix: _builtins.str
     """The beginning of the names of its topics and exchanges. It is empty for "/"."""
@@ -998,6 +999,8 @@ class VirtualHost(_message.Message):
     """Number of its topics that the caller may describe."""
     exchanges: _builtins.int
     """Number of its exchanges that the caller may describe."""
+    default_queue_type: _builtins.str
+    """"classic" or "quorum". It is empty if it was never set, which means "classic"."""
     def __init__(
         self,
         *,
@@ -1005,10 +1008,11 @@ class VirtualHost(_message.Message):
         prefix: _builtins.str = ...,
         topics: _builtins.int = ...,
         exchanges: _builtins.int = ...,
+        default_queue_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exchanges", b"exchanges", "name", b"name", "prefix", b"prefix", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_queue_type", b"default_queue_type", "exchanges", b"exchanges", "name", b"name", "prefix", b"prefix", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1053,6 +1057,51 @@ class CreateVirtualHostResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateVirtualHostResponse: _TypeAlias = CreateVirtualHostResponse  # noqa: Y015
+
+@_typing.final
+class AlterVirtualHostRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DEFAULT_QUEUE_TYPE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    default_queue_type: _builtins.str
+    """"classic" or "quorum": the type of durable queues that AMQP clients declare from now on without
+    `x-queue-type`. Existing queues keep their type.
+    """
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        default_queue_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_queue_type", b"default_queue_type", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterVirtualHostRequest: _TypeAlias = AlterVirtualHostRequest  # noqa: Y015
+
+@_typing.final
+class AlterVirtualHostResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterVirtualHostResponse: _TypeAlias = AlterVirtualHostResponse  # noqa: Y015
 
 @_typing.final
 class DeleteVirtualHostRequest(_message.Message):

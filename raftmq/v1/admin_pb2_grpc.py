@@ -75,6 +75,11 @@ class AdminStub:
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.FromString,
                 _registered_method=True)
+        self.AlterVirtualHost = channel.unary_unary(
+                '/raftmq.v1.Admin/AlterVirtualHost',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostResponse.FromString,
+                _registered_method=True)
         self.DeleteVirtualHost = channel.unary_unary(
                 '/raftmq.v1.Admin/DeleteVirtualHost',
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.DeleteVirtualHostRequest.SerializeToString,
@@ -181,6 +186,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AlterVirtualHost(self, request, context):
+        """Changes the settings of a virtual host, which may be "/". It needs cluster version 14.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeleteVirtualHost(self, request, context):
         """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
         fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -282,6 +294,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.CreateVirtualHost,
                     request_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.SerializeToString,
+            ),
+            'AlterVirtualHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.AlterVirtualHost,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostResponse.SerializeToString,
             ),
             'DeleteVirtualHost': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteVirtualHost,
@@ -541,6 +558,33 @@ class Admin:
             '/raftmq.v1.Admin/CreateVirtualHost',
             raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostRequest.SerializeToString,
             raftmq_dot_v1_dot_admin__pb2.CreateVirtualHostResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AlterVirtualHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/AlterVirtualHost',
+            raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.AlterVirtualHostResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -58,6 +58,8 @@ class AdminStub:
     """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
     "live" is the topic "live~orders", and exchanges are named in the same way.
     """
+    AlterVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AlterVirtualHostRequest, _admin_pb2.AlterVirtualHostResponse]
+    """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
     DeleteVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]
     """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
     fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -110,6 +112,8 @@ class AdminAsyncStub(AdminStub):
     """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
     "live" is the topic "live~orders", and exchanges are named in the same way.
     """
+    AlterVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.AlterVirtualHostRequest, _admin_pb2.AlterVirtualHostResponse]  # type: ignore[assignment]
+    """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
     DeleteVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]  # type: ignore[assignment]
     """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
     fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -207,6 +211,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
         "live" is the topic "live~orders", and exchanges are named in the same way.
         """
+
+    @_abc_1.abstractmethod
+    def AlterVirtualHost(
+        self,
+        request: _admin_pb2.AlterVirtualHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AlterVirtualHostResponse, _abc.Awaitable[_admin_pb2.AlterVirtualHostResponse]]:
+        """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
 
     @_abc_1.abstractmethod
     def DeleteVirtualHost(

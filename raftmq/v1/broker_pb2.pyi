@@ -1452,7 +1452,8 @@ class GetServerInfoResponse(_message.Message):
       AlterScramCredentials and `User.scram_credentials`;
       the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
-    - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest.
+    - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest;
+      AlterVirtualHost and `VirtualHost.default_queue_type`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -189,6 +189,12 @@ def topics() -> Iterator[Row]:
         yield row(f"{ADMIN}/CreateVirtualHost", what, wanted, "INVALID_ARGUMENT", "name")
     for name, reason in (("/", "INVALID_ARGUMENT"), ("absent", "NOT_FOUND")):
         yield row(f"{ADMIN}/DeleteVirtualHost", name, admin_pb2.DeleteVirtualHostRequest(name=name), reason, "name")
+    for name, kind, reason, field in (
+        ("/", "stream", "INVALID_ARGUMENT", "default_queue_type"),
+        ("absent", "quorum", "NOT_FOUND", "name"),
+    ):
+        altered = admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=kind)
+        yield row(f"{ADMIN}/AlterVirtualHost", f"{name} to {kind}", altered, reason, field)
     homeless = admin_pb2.CreateTopicRequest(name="absent~t")
     yield row(f"{ADMIN}/CreateTopic", "in a missing virtual host", homeless, "INVALID_ARGUMENT", "name")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Annotated
 
 import typer
@@ -13,18 +14,37 @@ from raftmq.client.virtual_hosts import VirtualHostDescription
 app = typer.Typer(help="Manage AMQP virtual hosts.", no_args_is_help=True)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the virtual host.", show_default=False)]
+_QUEUE_TYPE = typer.Option(help="The type of durable queues that clients declare without x-queue-type.")
+
+
+class QueueType(StrEnum):
+    CLASSIC = "classic"
+    QUORUM = "quorum"
 
 
 @app.command()
 @client_command
-async def create(target: Target, name: NameArgument) -> None:
+async def create(
+    target: Target, name: NameArgument, default_queue_type: Annotated[QueueType | None, _QUEUE_TYPE] = None
+) -> None:
     """Create a virtual host, which is a separate namespace for queues and exchanges.
 
     In other commands, ACLs and protocols, the queue 'orders' of the virtual host 'live' is called 'live~orders'.
     """
     async with target.client() as client:
         await client.admin.create_virtual_host(name)
-    output.say(output.printable(f"created virtual host {name}"))
+        output.say(output.printable(f"created virtual host {name}"))
+        if default_queue_type is not None:
+            await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
+
+
+@app.command()
+@client_command
+async def alter(target: Target, name: NameArgument, default_queue_type: Annotated[QueueType, _QUEUE_TYPE]) -> None:
+    """Change the default queue type of a virtual host. Existing queues keep their type."""
+    async with target.client() as client:
+        await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
+    output.say(output.printable(f"altered virtual host {name}"))
 
 
 @app.command("list")
@@ -35,9 +55,10 @@ async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> Non
         found = await client.admin.list_virtual_hosts()
 
     def row(vhost: VirtualHostDescription) -> tuple[object, ...]:
-        return output.printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges
+        queue_type = vhost.default_queue_type or QueueType.CLASSIC.value
+        return output.printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges, queue_type
 
-    columns = ("virtual host", "prefix", "#topics", "#exchanges")
+    columns = ("virtual host", "prefix", "#topics", "#exchanges", "default queue type")
     output.show_list(found, columns, row, as_json=as_json, nothing="no virtual hosts")
 
 

@@ -160,6 +160,7 @@ class BlockingAdmin(_Part[Admin]):
     describe_topic = waited(Admin.describe_topic)
     describe_producers = waited(Admin.describe_producers)
     create_virtual_host = waited(Admin.create_virtual_host)
+    alter_virtual_host = waited(Admin.alter_virtual_host)
     delete_virtual_host = waited(Admin.delete_virtual_host)
     list_virtual_hosts = waited(Admin.list_virtual_hosts)
     set_quota = waited(Admin.set_quota)

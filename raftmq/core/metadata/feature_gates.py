@@ -39,7 +39,7 @@ from raftmq.core.metadata.policies import PolicyEvent
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
-from raftmq.core.metadata.virtual_hosts import VirtualHostEvent
+from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostEvent
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
@@ -60,7 +60,7 @@ VERSION_FEATURES = {
     11: "AMQP queues and exchanges, safe retries of Kafka transaction commits",
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
-    14: "records in segment files",
+    14: "records in segment files, default queue types, routing of delayed AMQP messages when they are due",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -105,6 +105,7 @@ COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka
 MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of ``records.batch.MIRRORED_VERSION``
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
+DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
@@ -131,7 +132,7 @@ def needed_for(event: Event) -> int:
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):
-        return VIRTUAL_HOSTS
+        return DEFAULT_QUEUE_TYPES if isinstance(event, VirtualHostAltered) else VIRTUAL_HOSTS
     if isinstance(event, UserSet) and event.is_imported:
         return RABBITMQ_USERS
     if isinstance(event, SessionEnded):

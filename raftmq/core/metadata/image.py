@@ -33,7 +33,13 @@ from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord,
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
 from raftmq.core.metadata.validation import fits, present
-from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostEvent, VirtualHosts, replay_virtual_host
+from raftmq.core.metadata.virtual_hosts import (
+    VirtualHostAltered,
+    VirtualHostCreated,
+    VirtualHostEvent,
+    VirtualHosts,
+    replay_virtual_host,
+)
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.settings import TopicSettings
 
@@ -212,6 +218,8 @@ class MetadataImage:
     exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
     """The topics and exchanges that bindings and alternates name all exist."""
     virtual_hosts: VirtualHosts = field(default_factory=_empty)
+    virtual_host_settings: Mapping[str, VirtualHostAltered] = field(default_factory=_empty)
+    """The settings of the virtual hosts that have any, including ``/``, keyed by their prefix."""
     policies: Mapping[str, PolicySet] = field(default_factory=_empty)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
@@ -317,7 +325,7 @@ class MetadataImage:
         if isinstance(event, QuotaEvent):
             return replace(self, quotas=replay_quota(self.quotas, event))
         if isinstance(event, VirtualHostEvent):
-            return replace(self, virtual_hosts=replay_virtual_host(self.virtual_hosts, event))
+            return replay_virtual_host(self, event)
         if isinstance(event, UserEvent):
             return replace(self, users=replay_user(self.users, event))
         if isinstance(event, RulesSet):
@@ -415,6 +423,7 @@ class MetadataImage:
             sorted(self.policies.items()),
             sorted(self.quotas.items()),
             *sorted(self.virtual_hosts.items()),
+            *sorted(self.virtual_host_settings.items()),
             self.users.content(),
             all_rules(self.rules),
         )

@@ -33,7 +33,7 @@ from raftmq.core.metadata.policies import PolicySet
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.core.metadata.users import AccessKeyMade, Users, UserSet
-from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
+from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostCreated
 from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import metadata_rows_pb2 as rows_pb2
 from raftmq.internal.v1 import storage_pb2
@@ -77,6 +77,8 @@ class Table(IntEnum):
     RULE = 13
     """The user name, a zero byte, the kind of resource as one byte, and the name of the resource follow."""
     VIRTUAL_HOST = 70
+    """The prefix of the virtual host follows."""
+    VIRTUAL_HOST_SETTINGS = 71
     """The prefix of the virtual host follows."""
     POLICY = 80
     """`PolicySet.key` follows."""
@@ -128,6 +130,12 @@ def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | 
             *_table_changes(Table.QUOTA, storage_pb2.ClientQuotaSet, before.quotas, after.quotas),
             *_table_changes(
                 Table.VIRTUAL_HOST, storage_pb2.VirtualHostCreated, before.virtual_hosts, after.virtual_hosts
+            ),
+            *_table_changes(
+                Table.VIRTUAL_HOST_SETTINGS,
+                storage_pb2.VirtualHostAltered,
+                before.virtual_host_settings,
+                after.virtual_host_settings,
             ),
             *_user_changes(before.users, after.users),
             *_rule_changes(before.rules, after.rules),
@@ -239,6 +247,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
     quotas = _records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
     vhosts = _records(VirtualHostCreated, storage_pb2.VirtualHostCreated, tables[Table.VIRTUAL_HOST])
+    vhost_settings = _records(VirtualHostAltered, storage_pb2.VirtualHostAltered, tables[Table.VIRTUAL_HOST_SETTINGS])
     image = MetadataImage(
         **{name: getattr(head, name) for name in _COUNTERS},
         nodes=_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
@@ -250,6 +259,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         quotas=_by(lambda quota: quota.client_id, quotas),
         exchanges=_by(lambda exchange: exchange.name, _exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])),
         virtual_hosts=_by(lambda vhost: VirtualHost(vhost.name).prefix, vhosts),
+        virtual_host_settings=_by(lambda vhost: VirtualHost(vhost.name).prefix, vhost_settings),
         users=_users(tables),
         rules=with_rules({}, list(_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
     )

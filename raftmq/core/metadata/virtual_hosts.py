@@ -7,17 +7,19 @@ exists: it cannot be created in a missing one, and it is deleted in the same log
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, NAME_BYTES_MAX, VirtualHost, prefix_of
 from raftmq.core.metadata.immutable_maps import with_changes, without
-from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
+from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:
     from raftmq.core.metadata.image import MetadataImage
 
 VIRTUAL_HOSTS_MAX = 10_000
+QUEUE_TYPES = ("classic", "quorum")
 
 
 @frozen
@@ -36,15 +38,27 @@ class VirtualHostDeleted:
     name: str
 
 
-VirtualHostEvent = VirtualHostCreated | VirtualHostDeleted
+@frozen
+class VirtualHostAltered:
+    """The settings of a virtual host, which may be ``/``, were replaced. The metadata image stores this event."""
+
+    name: str
+    default_queue_type: str
+
+
+VirtualHostEvent = VirtualHostCreated | VirtualHostAltered | VirtualHostDeleted
 VirtualHosts = Mapping[str, VirtualHostCreated]
 """The virtual hosts other than ``/``, keyed by their prefix."""
 
 
-def replay_virtual_host(known: VirtualHosts, event: VirtualHostEvent) -> VirtualHosts:
-    """Apply an event and return the updated virtual hosts."""
-    prefix = VirtualHost(event.name).prefix
-    return with_changes(known, {prefix: event}) if isinstance(event, VirtualHostCreated) else without(known, [prefix])
+def replay_virtual_host(image: MetadataImage, event: VirtualHostEvent) -> MetadataImage:
+    """Apply an event and return the new metadata."""
+    prefix, known, settings = VirtualHost(event.name).prefix, image.virtual_hosts, image.virtual_host_settings
+    if isinstance(event, VirtualHostCreated):
+        return replace(image, virtual_hosts=with_changes(known, {prefix: event}))
+    if isinstance(event, VirtualHostAltered):
+        return replace(image, virtual_host_settings=with_changes(settings, {prefix: event}))
+    return replace(image, virtual_hosts=without(known, [prefix]), virtual_host_settings=without(settings, [prefix]))
 
 
 def find(image: MetadataImage, name: str) -> VirtualHost | None:
@@ -88,6 +102,21 @@ def create(image: MetadataImage, name: str) -> list[VirtualHostCreated]:
             f"the cluster has reached the limit of {VIRTUAL_HOSTS_MAX} virtual hosts: delete some first", field="name"
         )
     return [VirtualHostCreated(name)]
+
+
+def default_queue_type(image: MetadataImage, vhost: VirtualHost) -> str:
+    """Return the type of durable queues that are declared without one, or "" if it was never set."""
+    settings = image.virtual_host_settings.get(vhost.prefix)
+    return "" if settings is None else settings.default_queue_type
+
+
+def alter(image: MetadataImage, name: str, queue_type: str) -> list[VirtualHostAltered]:
+    """Set a virtual host's default queue type. Raises InvalidArgument or NotFound."""
+    if queue_type not in QUEUE_TYPES:
+        raise InvalidArgument(f"must be one of {', '.join(QUEUE_TYPES)}", field="default_queue_type")
+    if (vhost := find(image, name)) is None:
+        raise NotFound(f"there is no virtual host {name[:100]!r}", field="name")
+    return [] if default_queue_type(image, vhost) == queue_type else [VirtualHostAltered(vhost.name, queue_type)]
 
 
 def require_existing(image: MetadataImage, broker_name: str) -> None:

@@ -839,6 +839,7 @@ class MetadataEvent(_message.Message):
     EXCHANGE_RELABELLED_FIELD_NUMBER: _builtins.int
     VIRTUAL_HOST_CREATED_FIELD_NUMBER: _builtins.int
     VIRTUAL_HOST_DELETED_FIELD_NUMBER: _builtins.int
+    VIRTUAL_HOST_ALTERED_FIELD_NUMBER: _builtins.int
     POLICY_SET_FIELD_NUMBER: _builtins.int
     POLICY_DELETED_FIELD_NUMBER: _builtins.int
     POLICY_APPLIED_FIELD_NUMBER: _builtins.int
@@ -904,6 +905,8 @@ class MetadataEvent(_message.Message):
     @_builtins.property
     def virtual_host_deleted(self) -> Global___VirtualHostDeleted: ...
     @_builtins.property
+    def virtual_host_altered(self) -> Global___VirtualHostAltered: ...
+    @_builtins.property
     def policy_set(self) -> Global___PolicySet: ...
     @_builtins.property
     def policy_deleted(self) -> Global___PolicyDeleted: ...
@@ -961,6 +964,7 @@ class MetadataEvent(_message.Message):
         exchange_relabelled: Global___ExchangeRelabelled | None = ...,
         virtual_host_created: Global___VirtualHostCreated | None = ...,
         virtual_host_deleted: Global___VirtualHostDeleted | None = ...,
+        virtual_host_altered: Global___VirtualHostAltered | None = ...,
         policy_set: Global___PolicySet | None = ...,
         policy_deleted: Global___PolicyDeleted | None = ...,
         policy_applied: Global___PolicyApplied | None = ...,
@@ -976,11 +980,11 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "virtual_host_altered", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1058,6 +1062,28 @@ class VirtualHostCreated(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VirtualHostCreated: _TypeAlias = VirtualHostCreated  # noqa: Y015
+
+@_typing.final
+class VirtualHostAltered(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DEFAULT_QUEUE_TYPE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    default_queue_type: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        default_queue_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_queue_type", b"default_queue_type", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VirtualHostAltered: _TypeAlias = VirtualHostAltered  # noqa: Y015
 
 @_typing.final
 class VirtualHostDeleted(_message.Message):

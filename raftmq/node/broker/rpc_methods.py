@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from raftmq.v1.admin_pb2 import (
         AlterTopicRequest,
         AlterTopicResponse,
+        AlterVirtualHostRequest,
+        AlterVirtualHostResponse,
         CreateTopicRequest,
         CreateTopicResponse,
         CreateVirtualHostRequest,
@@ -221,6 +223,7 @@ DELETE_RECORDS: Rpc[DeleteRecordsRequest, DeleteRecordsResponse] = Rpc("/raftmq.
 CREATE_VIRTUAL_HOST: Rpc[CreateVirtualHostRequest, CreateVirtualHostResponse] = Rpc(
     "/raftmq.v1.Admin/CreateVirtualHost"
 )
+ALTER_VIRTUAL_HOST: Rpc[AlterVirtualHostRequest, AlterVirtualHostResponse] = Rpc("/raftmq.v1.Admin/AlterVirtualHost")
 LIST_VIRTUAL_HOSTS: Rpc[ListVirtualHostsRequest, ListVirtualHostsResponse] = Rpc("/raftmq.v1.Admin/ListVirtualHosts")
 SET_POLICY: Rpc[SetPolicyRequest, SetPolicyResponse] = Rpc("/raftmq.v1.Admin/SetPolicy")
 DELETE_POLICY: Rpc[DeletePolicyRequest, DeletePolicyResponse] = Rpc("/raftmq.v1.Admin/DeletePolicy")

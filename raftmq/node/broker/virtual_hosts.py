@@ -1,4 +1,4 @@
-"""The methods of the Admin service that create, list and delete AMQP virtual hosts."""
+"""The methods of the Admin service that create, alter, list and delete AMQP virtual hosts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata import virtual_hosts
-from raftmq.core.metadata.feature_gates import VIRTUAL_HOSTS
+from raftmq.core.metadata.feature_gates import DEFAULT_QUEUE_TYPES, VIRTUAL_HOSTS
 from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -24,9 +24,11 @@ class VirtualHostMethods:
         self._dispatcher = dispatcher
 
     def entries(self) -> dict[str, MethodHandler]:
-        create, delete = (by_controller(handler, name="virtual host") for handler in (self.create, self.delete))
+        handlers = self.create, self.alter, self.delete
+        create, alter, delete = (by_controller(handler, name="virtual host") for handler in handlers)
         return {
             "Admin.CreateVirtualHost": self._view.understood(create, VIRTUAL_HOSTS, lambda _: True),
+            "Admin.AlterVirtualHost": self._view.understood(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
             "Admin.DeleteVirtualHost": self._view.understood(delete, VIRTUAL_HOSTS, lambda _: True),
             "Admin.ListVirtualHosts": MethodHandler(self.list, reads=True),
         }
@@ -36,6 +38,14 @@ class VirtualHostMethods:
     ) -> admin_pb2.CreateVirtualHostResponse:
         await self._view.decide(lambda image: virtual_hosts.create(image, request.name), context)
         return admin_pb2.CreateVirtualHostResponse(header=self._view.controller_header())
+
+    async def alter(
+        self, request: admin_pb2.AlterVirtualHostRequest, context: CallContext
+    ) -> admin_pb2.AlterVirtualHostResponse:
+        await self._view.decide(
+            lambda image: virtual_hosts.alter(image, request.name, request.default_queue_type), context
+        )
+        return admin_pb2.AlterVirtualHostResponse(header=self._view.controller_header())
 
     async def delete(
         self, request: admin_pb2.DeleteVirtualHostRequest, context: CallContext
@@ -56,7 +66,11 @@ class VirtualHostMethods:
         exchanges = Counter(prefix_of(name) for name in image.exchanges if sees(Resource.EXCHANGE, name))
         listed = [
             admin_pb2.VirtualHost(
-                name=vhost.name, prefix=vhost.prefix, topics=topics[vhost.prefix], exchanges=exchanges[vhost.prefix]
+                name=vhost.name,
+                prefix=vhost.prefix,
+                topics=topics[vhost.prefix],
+                exchanges=exchanges[vhost.prefix],
+                default_queue_type=virtual_hosts.default_queue_type(image, vhost),
             )
             for vhost in virtual_hosts.listed(image)
             if sees(Resource.CLUSTER, "") or self._may_use(context.caller, vhost)

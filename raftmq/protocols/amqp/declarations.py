@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, field
+from dataclasses import asdict, field, replace
 from functools import lru_cache
 from typing import Any
 
@@ -216,6 +216,13 @@ def declared_queue(
             f"invalid property for {queue}: a quorum queue must be durable, and not exclusive or auto-delete"
         )
     return declared
+
+
+def with_default_type(declared: Declaration, default_queue_type: str) -> Declaration:
+    """Give a new queue the default queue type of its virtual host. As in RabbitMQ, a transient queue stays classic."""
+    if default_queue_type != QUORUM or not declared.is_durable or "x-queue-type" in declared.arguments:
+        return declared
+    return replace(declared, arguments=dict(sorted({**declared.arguments, "x-queue-type": QUORUM}.items())))
 
 
 def declared_exchange(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import cross_protocol_queues
+from raftmq.core.metadata import cross_protocol_queues, virtual_hosts
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.core.metadata.feature_gates import batch_bytes_max, supported
 from raftmq.core.metadata.image import TopicRecord
@@ -124,7 +124,7 @@ class Topology:
         while True:
             queue = await self._queues.find(key, is_expected=False) if session.sees(Resource.TOPIC, key) else None
             if queue is not None and (topic := self._deleted_topic(key)) is not None:
-                await self._redeclare(session, topic, wanted)
+                await self._redeclare(session, topic, await self._typed(session.vhost, wanted))
                 continue
             if queue is not None:
                 _require_unlocked(queue, session, wanted)
@@ -137,12 +137,18 @@ class Topology:
             if not is_named:
                 session.require_any_permission()
             if wanted.is_durable:
-                await self._create_topic(session, key, wanted)
+                await self._create_topic(session, key, await self._typed(session.vhost, wanted))
             elif key not in self._queues.in_memory:
                 created = self._queues.add(key, wanted, session if wanted.exclusive else None)
                 if await self._queues.claim(created):
                     return created
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
+
+    async def _typed(self, vhost: VirtualHost, wanted: Declaration) -> Declaration:
+        """Apply the default queue type, which may just have been set through another node."""
+        if "x-queue-type" not in wanted.arguments:
+            await self._cluster.catch_up(CATCH_UP_MS)
+        return declarations.with_default_type(wanted, virtual_hosts.default_queue_type(self._cluster.image, vhost))
 
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
         request = queue_creation(key, wanted, self._cluster.image.cluster_version)

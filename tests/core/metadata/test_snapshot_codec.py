@@ -147,7 +147,7 @@ def test_the_format_of_the_rows_is_frozen() -> None:
     for event in HISTORY:
         node.apply(event)
         digest.update(b"".join(key + (value or b"") for _, key, value in node.machine.take_rows()))
-    assert digest.hexdigest() == "62a9127e54676115"
+    assert digest.hexdigest() == "f9a0e9dcad93e8a1"
 
 
 def test_restored_rules_match_by_prefix() -> None:

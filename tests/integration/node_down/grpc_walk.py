@@ -101,6 +101,7 @@ async def _topics(call: Caller) -> None:
     await call("Admin.ListTopics")
     await call("Admin.DescribeTopic", name="grpc", touch=True)
     await call("Admin.CreateVirtualHost", name="staging")
+    await call("Admin.AlterVirtualHost", name="staging", default_queue_type="quorum")
     await call("Admin.ListVirtualHosts")
     await call("Admin.DeleteVirtualHost", name="staging")
     await call("Admin.SetPolicy", policy={"name": "short", "pattern": "^of-", "definition": '{"max-length": 9}'})

@@ -44,6 +44,7 @@ NEWER: dict[str, int] = {
     "MetadataEvent.queue_group_overridden = 83 QueueGroupSet": 13,
     "MetadataEvent.virtual_host_created = 70 VirtualHostCreated": 13,
     "MetadataEvent.virtual_host_deleted = 71 VirtualHostDeleted": 13,
+    "MetadataEvent.virtual_host_altered = 72 VirtualHostAltered": 14,
     "NodeRegistered.parent = 60 TYPE_UINT32": 13,
     "PartitionCommand.fence_mirror = 90 FenceMirrorCommand": 13,
     "QueueIntroduce.is_gap = 90 TYPE_BOOL": 13,

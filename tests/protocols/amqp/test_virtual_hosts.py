@@ -263,3 +263,31 @@ def test_a_node_with_old_metadata_does_not_reach_the_next_tenant(
             await client.admin.delete_virtual_host(vhost, force=True)
 
     cluster.run(scenario(), 300)
+
+
+def test_the_default_queue_type_applies_to_new_durable_queues_without_a_type(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.grpc() as client:
+            await client.admin.create_virtual_host("typed")
+            await client.policies.set("short", "", {"max-length": 1}, vhost="typed", apply_to="quorum_queues")
+            await asyncio.sleep(1)  # virtual time
+            async with cluster.amqp(3, "typed") as amqp:
+                await amqp.declare("earlier")
+                await client.admin.alter_virtual_host("typed", default_queue_type="quorum")
+                await amqp.declare("classic", x_queue_type="classic")
+                await amqp.declare("transient", lasts=False)
+                for name in ("earlier", "later", "later"):
+                    await amqp.declare(name)
+                lengths = {}
+                for name in ("earlier", "classic", "transient", "later"):
+                    await amqp.publish(name, b"1", b"2")
+                    await asyncio.sleep(1)
+                    lengths[name] = await amqp.count(name)
+                assert lengths == {"earlier": 2, "classic": 2, "transient": 2, "later": 1}
+
+            await client.admin.delete_virtual_host("typed", force=True)
+            await client.admin.create_virtual_host("typed")
+            assert {one.default_queue_type for one in await client.admin.list_virtual_hosts()} == {""}
+            await client.admin.delete_virtual_host("typed")
+
+    cluster.run(scenario())

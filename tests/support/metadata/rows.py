@@ -34,7 +34,7 @@ from raftmq.core.metadata.users import (
     UserDeleted,
     UserSet,
 )
-from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
+from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, registered, replica
@@ -109,6 +109,8 @@ HISTORY: list[Event] = [
     UserDeleted("bob"),
     VirtualHostCreated("/eu"),
     VirtualHostCreated("brief"),
+    VirtualHostAltered("/", "quorum"),
+    VirtualHostAltered("brief", "quorum"),
     VirtualHostDeleted("brief"),
     events.TopicDeleted(1),
     created(3, "orders", 6, partitions=1),

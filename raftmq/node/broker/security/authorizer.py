@@ -177,6 +177,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.DeleteQuota": _OPERATE,
     "Admin.ListQuotas": _SEE_CLUSTER,
     "Admin.CreateVirtualHost": _OPERATE,
+    "Admin.AlterVirtualHost": _OPERATE,
     "Admin.DeleteVirtualHost": (
         *_OPERATE, Need(WRITE, CLUSTER, unless=_is_unforced, purpose="this request would delete queues and exchanges"),
     ),
