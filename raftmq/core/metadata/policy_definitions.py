@@ -77,13 +77,18 @@ def normalized(text: str) -> str:
         raise InvalidArgument('must be a JSON object, such as {"max-length": 1000}', field=_FIELD)
     for key, value in definition.items():
         check_key(key, value)
-    if definition.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not definition.get(DEAD_LETTER_KEY):
+    if dead_letters_anywhere(definition):
         raise InvalidArgument(
             f"a policy that dead-letters to the default exchange must have a {DEAD_LETTER_KEY}, or publishers could "
             "send dead letters to any queue",
             field=_FIELD,
         )
     return encode(definition)
+
+
+def dead_letters_anywhere(definition: Definition) -> bool:
+    """Return whether dead letters go to the default exchange with their own routing key, which can name any queue."""
+    return definition.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not definition.get(DEAD_LETTER_KEY)
 
 
 def check_key(key: str, value: object) -> None:
@@ -144,7 +149,7 @@ def with_operator_policy(definition: Definition, operator: Definition) -> Defini
     keys that both set, the operator policy wins.
     """
     merged = _merged(definition, operator, lambda _: True)
-    if merged.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not merged[DEAD_LETTER_KEY]:
+    if dead_letters_anywhere(merged):
         del merged[DEAD_LETTER_EXCHANGE]  # see ``normalized``
     return merged
 

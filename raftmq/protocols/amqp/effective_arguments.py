@@ -6,7 +6,9 @@ arguments for what it enforces itself: transient queues, ``reject-publish-dlx``,
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import field, fields
+from typing import Any, Self
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import prefix_of
@@ -22,6 +24,11 @@ class EffectiveDeclaration(Declaration):
 
     declared: Declaration = field(kw_only=True)
 
+    @classmethod
+    def of(cls, declared: Declaration, arguments: Mapping[str, Any]) -> Self:
+        values = {one.name: getattr(declared, one.name) for one in fields(Declaration)} | {"arguments": arguments}
+        return cls(**values, declared=declared)
+
     @property
     def original(self) -> Declaration:
         return self.declared
@@ -36,10 +43,8 @@ def with_policy(declared: Declaration, policy: AppliedPolicy | None) -> Declarat
     original = declared.original
     if policy is None:
         return original
-    values = {one.name: getattr(original, one.name) for one in fields(Declaration)}
     definition = policy_definitions.decode(policy.definition)
-    values["arguments"] = policy_definitions.effective_arguments(original.arguments, definition)
-    return EffectiveDeclaration(**values, declared=original)
+    return EffectiveDeclaration.of(original, policy_definitions.effective_arguments(original.arguments, definition))
 
 
 def with_matching_policy(image: MetadataImage, key: str, declared: Declaration) -> Declaration:

@@ -20,6 +20,7 @@ from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
+from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.protocols.amqp.topology import queue_creation
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
@@ -61,7 +62,7 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
         access.left_out.add("users", "the name is that of an administrator in raftmq", name)
         del access.users[name]
-    for remarks in (*(plan.left_out for plan in plans), access.left_out, access.changed):
+    for remarks in (remarks for part in (*plans, access) for remarks in (part.left_out, part.changed)):
         for (what, why), names in remarks.items():
             on_skipped(f"{what} {', '.join(names)}: {why}")
     return [*resources, *_access(access)]
@@ -84,7 +85,7 @@ def _topology(plan: Plan) -> Iterator[Resource]:
         )
     plan.leave_policies_to_cluster()
     for key, queue in plan.queues.items():
-        create = partial(queue_creation, key, queue.declared)
+        create = partial(queue_creation, key, EffectiveDeclaration.of(queue.declared, queue.governed.arguments))
         yield Resource(
             f"queue {key}", ("topic", key), rpc_methods.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from functools import partial
@@ -19,7 +20,7 @@ from raftmq.protocols.client_context import ClientContext
 from raftmq.server.definitions.apply import Call, apply_resources
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
 from raftmq.v1 import admin_pb2, rules_pb2
-from tests.rabbitmq.exports import permission, policy, user
+from tests.rabbitmq.exports import binding, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 
@@ -73,3 +74,24 @@ def test_an_imported_password_does_not_gain_the_permissions_of_an_existing_name(
     on_leader(cluster, call(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
     export = {"users": [user("backup", "a"), user("ann", "b")], "permissions": [permission("backup")]}
     assert states(cluster, tmp_path, export, call, dry_run=True) == ["different", "different", "missing"]
+
+
+def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_imported_queues(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
+    export = {
+        "policies": [policy("retry", "^wait$", {"dead-letter-exchange": "", "message-ttl": 100})],
+        "queues": [queue("wait"), queue("again")],
+        "bindings": [binding("amq.fanout", "wait")],
+    }
+    assert set(states(cluster, tmp_path, export, broker(cluster))) == {"created"}
+
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await asyncio.sleep(1)  # virtual time
+            await amqp.declare("wait")
+            await amqp.publish("again", b"job", exchange="amq.fanout")
+            await asyncio.sleep(5)
+            assert await amqp.drain("again") == [b"job"]
+
+    cluster.run(scenario())

@@ -19,7 +19,14 @@ from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicySet, index_policies, matching
-from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE, EXCHANGE, decode, effective_arguments
+from raftmq.core.metadata.policy_definitions import (
+    ALTERNATE_EXCHANGE,
+    DEAD_LETTER_EXCHANGE,
+    EXCHANGE,
+    dead_letters_anywhere,
+    decode,
+    effective_arguments,
+)
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
@@ -36,6 +43,10 @@ UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
 NO_EQUAL = "raftmq has no equivalent"
 LOOSE = "their source or destination was skipped, or is not in the file"
 _NO_ALTERNATE = "the alternate exchange is not imported, or would form a cycle"
+_ONLY_IMPORTED_QUEUES = (
+    "a policy cannot dead-letter to the default exchange without a routing key, so only the imported queues do; "
+    "declare later ones with x-dead-letter-exchange"
+)
 _DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 _OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
 _VOID = "undefined"
@@ -57,6 +68,8 @@ class Queue:
     declared: Declaration
     governed: Declaration
     """The declaration, including the arguments that policies add."""
+    own: Declaration
+    """The declaration, including only the arguments that the cluster's policies cannot add."""
     vhost: VirtualHost = DEFAULT_VHOST
 
     @property
@@ -108,7 +121,7 @@ class Plan:
         """Undo the effects of RabbitMQ policies on the queues and exchanges to import, because the cluster will apply
         the imported policies itself.
         """
-        self.queues = {key: replace(queue, governed=queue.declared) for key, queue in self.queues.items()}
+        self.queues = {key: replace(queue, governed=queue.own) for key, queue in self.queues.items()}
         self.left_out.pop(("keys of policies", _NO_ALTERNATE), None)
         for key, exchange in self.exchanges.items():
             if ALTERNATE_EXCHANGE not in exchange.declared.arguments:
@@ -150,6 +163,8 @@ class _Planner:
         self._leave_out = self._plan.left_out.add
         self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All exchanges that the plan may need."""
+        self._dead_letter_anywhere: set[str] = set()
+        """The names of the policies that dead-letter to the default exchange without a routing key."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
         return [thing for thing in things if thing.vhost in (None, self._vhost)]
@@ -159,6 +174,10 @@ class _Planner:
         for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
             found = converted(self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator)
             self._plan.policies += found
+        for policy in self._here(definitions.policies):
+            if dead_letters_anywhere(policy.definition):
+                self._dead_letter_anywhere.add(policy.name)
+                self._plan.changed.add("policies", _ONLY_IMPORTED_QUEUES, policy.name)
         for queue in self._here(definitions.queues):
             self._queue(queue)
         for exchange in self._here(definitions.exchanges):
@@ -210,12 +229,17 @@ class _Planner:
             if kind == "quorum" or queue.arguments.get("x-queue-type") == kind:
                 arguments["x-queue-type"] = kind
             declared = self._declared(queue.name, self._supported(arguments, queue.name))
-            governed = declared.arguments
+            own = governed = declared.arguments
             if (policy := self._plan.policy_of(queue.name, kind)) is not None:
-                governed = effective_arguments(governed, decode(policy.definition))
+                definition = decode(policy.definition)
+                if policy.name in self._dead_letter_anywhere and DEAD_LETTER_EXCHANGE not in definition:
+                    own = {_DEAD_EXCHANGE: "", **own}
+                governed = effective_arguments(own, definition)
                 if _DEAD_EXCHANGE not in governed:
                     governed.pop(_DEAD_KEY, None)
-            planned = Queue(declared, replace(declared, arguments=governed), self._plan.vhost)
+            planned = Queue(
+                declared, replace(declared, arguments=governed), replace(declared, arguments=own), self._plan.vhost
+            )
             self._plan.queues[self._key(queue.name)] = planned
 
     def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
