@@ -39,6 +39,7 @@ nodes:
      listeners: {{apps: {{amqp_port: {}, tls: false, allow_plain_text_passwords: true}}}}}}
 """
 EXPORT = {
+    "vhosts": [{"name": "/", "default_queue_type": "classic"}, {"name": "live", "default_queue_type": "quorum"}],
     "users": [user("root", "root") | {"tags": ["administrator"]}, user("ann", "ann"), user("admin", "admin")],
     "permissions": [permission("ann", "/", r"^work\..*", r"^work\..*", r"^work\..*")],
     "policies": [policy("short", r"^work\.", {"max-length": 9, "ha-mode": "all"}, "queues")],
@@ -133,8 +134,9 @@ async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node
         before, after = (plan_of(validated(document), vhost) for document in (EXPORT, exported))
         assert after == before
     assert (await node.get("definitions/live"))["queues"] == [
-        {"name": "q", "durable": True, "auto_delete": False, "arguments": {}}
+        {"name": "q", "durable": True, "auto_delete": False, "arguments": {"x-queue-type": "quorum"}}
     ]
+    assert [one["default_queue_type"] for one in await node.get("vhosts")] == ["classic", "quorum"]
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.commands.rabbitmq.amqp_consumer import Address
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.server.definitions.rabbitmq.access_plan import access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, plan_of
-from tests.rabbitmq.exports import SHOP, Part, binding, exchange, policy, queue
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plan_of, plans_of
+from tests.rabbitmq.exports import SHOP, Part, binding, exchange, permission, policy, queue, user
 
 QUORUM = {"x-queue-type": "quorum"}
 
@@ -92,6 +94,62 @@ def test_all_that_is_left_out_is_named() -> None:
     assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish-dlx"}
     assert not plan.changed
     assert ([*plan.queues], [*plan.exchanges], plan.bindings) == (["odd", "a_x20_b"], ["in"], {})
+
+
+def test_every_key_that_the_import_does_not_use_is_named_without_its_value() -> None:
+    new = {"new": "secret", "empty": [], "unset": "undefined"}
+    cap = {"component": "operator_policy", "name": "cap", "value": {"pattern": "", "definition": {}, **new}}
+    export = {
+        "rabbit_version": "9",
+        "vhosts": [{"name": "/", "metadata": {"description": "Shop", "tags": []}, **new}],
+        "users": [user("ann", "password") | {"limits": {"max-connections": 0}}],
+        "permissions": [permission("ann") | new],
+        "topic_permissions": [permission("ann") | {"configure": "", "exchange": "x", **new}],
+        "queues": [queue("q", **new)],
+        "exchanges": [exchange("x", "topic", **new)],
+        "bindings": [binding("x", "q") | new],
+        "policies": [policy("p", "", {}) | new],
+        "parameters": [cap],
+        "more": [{"name": "secret"}],
+    }
+    definitions, vhosts = Definitions.model_validate(export), {"/": VirtualHost("/")}
+    parts = [*plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)]
+    found = named(left_out_of_file(definitions)).union(*(named(part.left_out) for part in parts))
+    owners = "virtual host /", "queue q", "exchange x", "binding x -> q", "policy p", "policy cap"
+    assert {name for _, name in found} == {
+        *(f"new of {owner}" for owner in (*owners, "a permission of ann", "a topic permission of ann")),
+        "metadata.description of virtual host /",
+        "limits.max-connections of user ann",
+        "more",
+    }
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"vhosts": [{"name": "/", "default_queue_type": "undefined", "metadata": {"default_queue_type": "quorum"}}]},
+        {"vhosts": [{"name": "/", "default_queue_type": "rabbit_quorum_queue", "metadata": []}]},
+        {"metadata": {"default_queue_type": "quorum"}},
+    ],
+)
+def test_queues_without_a_type_get_the_default_of_their_virtual_host(settings: Part) -> None:
+    queues = [queue("plain"), queue("classic", {"x-queue-type": "classic"}), queue("typed", type="classic")]
+    (plan,) = plans_of(Definitions.model_validate({"queues": queues, **settings}), {"/": VirtualHost("/")})
+    assert (plan.default_queue_type, plan.left_out) == ("quorum", {})
+    assert [key for key, one in plan.queues.items() if one.declared.arguments == QUORUM] == ["plain"]
+
+
+def test_a_default_queue_type_that_raftmq_lacks_is_named() -> None:
+    plan = planned(vhosts=[{"name": "/", "default_queue_type": "stream"}], queues=[queue("log")])
+    assert named(plan.left_out) == {("default queue types", "stream"), ("streams", "log")}
+
+
+@pytest.mark.parametrize("algorithm", ["sha256", "sha512", "md5", "plain"])
+def test_a_blank_password_is_named_and_not_imported(algorithm: str) -> None:
+    definitions = Definitions.model_validate({"users": [user("ann", "", algorithm)]})
+    access = access_plan_of(definitions, {"/": VirtualHost("/")}, all_users=True)
+    assert access.users["ann"].make_verifiers is None
+    assert [[*names] for (_, why), names in access.changed.items() if "blank" in why] == [["ann"]]
 
 
 def test_an_alternate_comes_first_and_a_circle_is_named() -> None:

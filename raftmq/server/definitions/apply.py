@@ -112,9 +112,11 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     if any(resource.conflict for resource in resources):
         kinds |= {"user", "acls", "group"}
     found: Inventory = {}
-    if "vhost" in kinds:
-        listed = await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
-        found |= {("vhost", vhost.name): {} for vhost in listed.virtual_hosts}
+    if kinds & {"vhost", "default queue type"}:
+        for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:
+            found["vhost", vhost.name] = {}
+            if vhost.default_queue_type:
+                found["default queue type", vhost.name] = {"default_queue_type": vhost.default_queue_type}
     if "policy" in kinds:
         for policy in (await call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
             found["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)

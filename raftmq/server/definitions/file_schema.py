@@ -127,12 +127,17 @@ class AclDefinition(Model):
         return [Rule(self.user, resource, name, allow, deny) for resource, given in names.items() for name in given]
 
 
+class VhostDefinition(Model):
+    default_queue_type: Literal["classic", "quorum"] = "classic"
+
+
 class Definitions(Model):
     topics: Annotated[dict[str, Annotated[TopicDefinition, _OR_EMPTY]], _OR_EMPTY] = Field(default_factory=dict)
     queues: Annotated[dict[str, Annotated[QueueDefinition, _OR_EMPTY]], _OR_EMPTY] = Field(default_factory=dict)
     exchanges: Annotated[dict[str, ExchangeDefinition], _OR_EMPTY] = Field(default_factory=dict)
     users: Annotated[dict[str, UserDefinition], _OR_EMPTY] = Field(default_factory=dict)
     acls: list[AclDefinition] = Field(default_factory=list)
+    vhosts: Annotated[dict[str, Annotated[VhostDefinition, _OR_EMPTY]], _OR_EMPTY] = Field(default_factory=dict)
 
 
 def read_definitions(file: Path) -> Definitions:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftmq.common.auth.acl_rules import rule_to_proto
 from raftmq.common.auth.scram import Verifier
-from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
+from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, compiled, validated
@@ -24,7 +24,7 @@ from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.protocols.amqp.topology import queue_creation
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, plans_of
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, left_out_of_file, plans_of
 from raftmq.server.definitions.resource_loader import (
     Identity,
     Resource,
@@ -34,6 +34,7 @@ from raftmq.server.definitions.resource_loader import (
     fixed,
     load_resources,
     policy_settings,
+    vhost_resources,
 )
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
@@ -62,7 +63,8 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
         access.left_out.add("users", "the name is that of an administrator in raftmq", name)
         del access.users[name]
-    for remarks in (remarks for part in (*plans, access) for remarks in (part.left_out, part.changed)):
+    reports = [remarks for part in (*plans, access) for remarks in (part.left_out, part.changed)]
+    for remarks in (*reports, left_out_of_file(definitions)):
         for (what, why), names in remarks.items():
             on_skipped(f"{what} {', '.join(names)}: {why}")
     return [*resources, *_access(access)]
@@ -70,9 +72,7 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
 
 def _topology(plan: Plan) -> Iterator[Resource]:
     vhost = plan.vhost.name
-    if plan.vhost != DEFAULT_VHOST:
-        creation = admin_pb2.CreateVirtualHostRequest(name=vhost)
-        yield Resource(f"virtual host {vhost}", ("vhost", vhost), rpc_methods.CREATE_VIRTUAL_HOST, fixed(creation))
+    yield from vhost_resources(vhost, plan.default_queue_type)
     for policy in plan.policies:
         try:
             request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(validated(policy))), only_new=True)

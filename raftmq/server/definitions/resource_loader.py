@@ -15,6 +15,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.settings_schema import Value
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
+from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc_methods
@@ -29,6 +30,7 @@ from raftmq.server.definitions.file_schema import (
     QueueDefinition,
     TopicDefinition,
     UserDefinition,
+    VhostDefinition,
     read_definitions,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
@@ -70,6 +72,9 @@ def load_resources(file: Path) -> list[Resource]:
         name: [target for group in topic.queue_groups.values() if (target := group.get("dead_letter_topic"))]
         for name, topic in topics.items()
     }
+    for name, vhost in definitions.vhosts.items():
+        add(f"vhosts.{name}", vhost_resources(name, vhost.default_queue_type))
+    queue_type = definitions.vhosts.get("/", VhostDefinition()).default_queue_type
     for name, user in definitions.users.items():
         add(f"users.{name}", _user(name, user))
     for position, acl in enumerate(definitions.acls):
@@ -77,7 +82,7 @@ def load_resources(file: Path) -> list[Resource]:
     for name in _in_order({name: [exchange.alternate] for name, exchange in exchanges.items()}, file):
         add(f"exchanges.{name}", _exchange(name, exchanges[name]))
     for name, queue in definitions.queues.items():
-        add(f"queues.{name}", _queue(name, queue, is_topic=own_name(name) in topics))
+        add(f"queues.{name}", _queue(name, queue, queue_type, is_topic=own_name(name) in topics))
     holds_dead_letters = {target for targets in dead_letter_topics.values() for target in targets}
     for name in _in_order(dead_letter_topics, file):
         add(f"topics.{name}", _topic(name, topics[name], holds_dead_letters=name in holds_dead_letters))
@@ -104,6 +109,21 @@ def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
         raise ConfigError(
             str(file), [f"these resources refer to each other in a cycle: {' -> '.join(error.args[1])}"]
         ) from None
+
+
+def vhost_resources(name: str, default_queue_type: str) -> Iterator[Resource]:
+    """Yield a virtual host and its default queue type. The type "classic" needs no setting."""
+    if name != "/":
+        creation = admin_pb2.CreateVirtualHostRequest(name=name)
+        yield Resource(f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, fixed(creation))
+    if default_queue_type == QUORUM:
+        yield Resource(
+            f"default queue type of virtual host {name}",
+            ("default queue type", name),
+            rpc_methods.ALTER_VIRTUAL_HOST,
+            fixed(admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)),
+            {"default_queue_type": default_queue_type},
+        )
 
 
 def _user(name: str, user: UserDefinition) -> Iterator[Resource]:
@@ -180,12 +200,13 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
     yield Resource(title, binding_identity(request.exchange, message), rpc_methods.BIND, fixed(request))
 
 
-def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
+def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bool) -> Iterator[Resource]:
     """Yield a durable queue, as ``queue.declare`` would create it."""
     if is_topic:
         raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := own_name(name))
     declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
+    declared = declarations.with_default_type(declared, default_type)
     settings = {"amqp_settings": declared.label}
     yield Resource(
         f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, partial(queue_creation, key, declared), settings

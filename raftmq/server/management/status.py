@@ -14,7 +14,7 @@ from raftmq.node.io_interfaces import DiskLevel
 from raftmq.protocols.amqp.connection import RABBITMQ_VERSION
 from raftmq.server.management.cluster_view import ApiError, ClusterView, Row
 from raftmq.server.management.queues import COUNTS, queue_rows
-from raftmq.server.management.topology import PRODUCT, exchange_rows
+from raftmq.server.management.topology import PRODUCT, exchange_rows, vhost_metadata
 from raftmq.v1 import cluster_pb2, connections_pb2
 
 CONFIRM_MS = 3_000
@@ -55,7 +55,11 @@ async def vhost_rows(view: ClusterView) -> list[Row]:
     queues: dict[str, list[Row]] = {vhost.name: [] for vhost in view.vhosts.values()}
     for queue in await queue_rows(view):
         queues[queue["vhost"]].append(queue)
-    return [{"name": name, "tracing": False, **_totals(found)} for name, found in queues.items()]
+    metadata = {vhost.name: vhost_metadata(view, vhost) for vhost in view.vhosts.values()}
+    return [
+        {"name": name, **metadata[name], "metadata": metadata[name], "tracing": False, **_totals(found)}
+        for name, found in queues.items()
+    ]
 
 
 async def node_rows(view: ClusterView) -> list[Row]:

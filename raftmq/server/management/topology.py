@@ -8,10 +8,12 @@ from operator import itemgetter
 from urllib.parse import quote_plus
 
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.virtual_hosts import prefix_of
+from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.exchanges import SNS, Binding
 from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.queue_groups import find
 from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
@@ -134,6 +136,19 @@ async def policy_rows(view: ClusterView, *, is_operator: bool = False) -> list[R
     ]
 
 
+def vhost_metadata(view: ClusterView, vhost: VirtualHost) -> Row:
+    queue_type = virtual_hosts.default_queue_type(view.image, vhost) or CLASSIC
+    return {"description": "", "tags": [], "default_queue_type": queue_type}
+
+
+def _exported_arguments(view: ClusterView, topic: TopicRecord) -> Row:
+    """Return a queue's arguments, with its type if an import would otherwise apply another default type."""
+    arguments = dict(declared_of(topic).original.arguments)
+    if virtual_hosts.default_queue_type(view.image, view.vhosts[prefix_of(topic.name)]) == QUORUM:
+        arguments.setdefault("x-queue-type", CLASSIC)
+    return arguments
+
+
 async def definitions(view: ClusterView) -> Row:
     """Export the durable AMQP queues, exchanges, bindings and policies in RabbitMQ's format.
 
@@ -145,11 +160,11 @@ async def definitions(view: ClusterView) -> Row:
     ]
     queues = [
         {
-            "name": (declared := declared_of(topic).original).name,
+            "name": declared_of(topic).name,
             "vhost": view.vhosts[prefix_of(topic.name)].name,
             "durable": True,
             "auto_delete": False,
-            "arguments": dict(declared.arguments),
+            "arguments": _exported_arguments(view, topic),
         }
         async for topic in in_turn(await _amqp_queues(view))
     ]
@@ -162,7 +177,7 @@ async def definitions(view: ClusterView) -> Row:
     return {
         **PRODUCT,
         **{name: [] for name in ("users", "permissions", "topic_permissions", "global_parameters")},
-        "vhosts": [{"name": vhost.name} for vhost in view.vhosts.values()],
+        "vhosts": [{"name": vhost.name, "metadata": vhost_metadata(view, vhost)} for vhost in view.vhosts.values()],
         "parameters": operator_policies,
         "policies": await policy_rows(view),
         "queues": queues,
@@ -177,4 +192,4 @@ async def vhost_definitions(view: ClusterView) -> Row:
     lists = {name: exported[name] for name in ("parameters", "policies", "queues", "exchanges", "bindings")}
     async for row in in_turn(row for rows in lists.values() for row in rows):
         del row["vhost"]
-    return {**PRODUCT, **lists}
+    return {**PRODUCT, "metadata": vhost_metadata(view, view.vhost), **lists}

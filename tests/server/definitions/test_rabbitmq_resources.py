@@ -95,3 +95,12 @@ def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_import
             assert await amqp.drain("again") == [b"job"]
 
     cluster.run(scenario())
+
+
+def test_a_file_sets_a_default_queue_type_but_never_changes_one(cluster: FrontEndCluster, tmp_path: Path) -> None:
+    call, file = broker(cluster), {"vhosts": {"typed": {"default_queue_type": "quorum"}}}
+    assert states(cluster, tmp_path, file, call) == ["created", "created"]
+    assert states(cluster, tmp_path, file, call) == ["unchanged", "unchanged"]
+    request = admin_pb2.AlterVirtualHostRequest(name="typed", default_queue_type="classic")
+    on_leader(cluster, call(rpc_methods.ALTER_VIRTUAL_HOST, request))
+    assert states(cluster, tmp_path, file, call) == ["unchanged", "different"]

@@ -25,7 +25,7 @@ from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import from_label
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import NO_EQUAL, Plan, Remarks, plans_of
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plans_of
 
 app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 
@@ -109,8 +109,8 @@ def _remarks(
         for collected, remarks in ((left_out, part.left_out), (changed, part.changed)):
             for (what, why), names in remarks.items():
                 collected.add(what, why, *(name + suffix for name in names))
-    own = (one.name for one in found.global_parameters if one.name != "internal_cluster_id")
-    left_out.add("global parameters", NO_EQUAL, *own)
+    for (what, why), names in left_out_of_file(found).items():
+        left_out.add(what, why, *names)
     left_out.add("virtual hosts", "they were not selected", *(name for name in found.vhost_names if name not in vhosts))
     return left_out, changed
 

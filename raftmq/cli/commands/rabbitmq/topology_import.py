@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, cast
 
 from raftmq.cli.commands.rabbitmq.policy_import import import_policies
+from raftmq.cli.commands.rabbitmq.vhost_selection import default_queue_types
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
@@ -23,7 +24,7 @@ from raftmq.common.health.types import TopicDescription
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
-from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE
+from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE, CLASSIC
 from raftmq.errors import (
     AlreadyExists,
     ClusterTooOld,
@@ -74,6 +75,7 @@ class _Existing:
     exchanges: dict[str, ExchangeDescription]
     other_queues: list[str]
     """The topics that have a queue group of SQS or gRPC clients."""
+    default_queue_types: dict[VirtualHost, str]
 
 
 async def carry_out(
@@ -88,6 +90,7 @@ async def carry_out(
         {group.topic: group.settings for group in groups if group.group == GROUP},
         {exchange.name: exchange for exchange in await client.exchanges.list()},
         [group.topic for group in groups if group.group != GROUP],
+        await default_queue_types(client),
     )
     outcome = ImportResult()
     for plan in plans:
@@ -109,6 +112,7 @@ class _Import:
         if is_new_vhost and not await self._create_vhost():
             return
         (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
+        await self._default_queue_type()
         made, existing = self._outcome.made, self._outcome.present
         await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
         known = self._existing.exchanges
@@ -130,6 +134,21 @@ class _Import:
             self._outcome.missing_vhosts += bool(plan.queues or plan.exchanges)
             return False
         return True
+
+    async def _default_queue_type(self) -> None:
+        """Set the virtual host's default queue type, unless it has one."""
+        plan = self._plan
+        wanted, present = plan.default_queue_type, self._existing.default_queue_types.get(plan.vhost)
+        if wanted in ("", present or CLASSIC):
+            return
+        if present:
+            why = f"the virtual host already has the type {present}: change it with 'raftmq vhost alter'"
+            plan.left_out.add("default queue types", why, wanted)
+            return
+        try:
+            await self._do([partial(self._client.admin.alter_virtual_host, plan.vhost.name, default_queue_type=wanted)])
+        except (PermissionDenied, PreconditionFailed, Unimplemented) as error:
+            plan.left_out.add("default queue types", error.message, wanted)
 
     async def _do(self, changes: list[Change]) -> None:
         for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):

@@ -40,12 +40,17 @@ def selected(definitions: Definitions, vhost: str | None, into: str | None) -> d
     return {vhost or next(iter(used), "/"): VirtualHost(into)}
 
 
+async def default_queue_types(client: Client) -> dict[VirtualHost, str]:
+    """Return the default queue type of each virtual host that the caller may see, or "" if it was never set."""
+    try:
+        return {VirtualHost(vhost.name): vhost.default_queue_type for vhost in await client.admin.list_virtual_hosts()}
+    except Unimplemented:
+        return {DEFAULT_VHOST: ""}
+
+
 async def existing_vhosts(client: Client) -> set[VirtualHost]:
     """Return the virtual hosts of the cluster that the caller may see."""
-    try:
-        return {VirtualHost(vhost.name) for vhost in await client.admin.list_virtual_hosts()}
-    except Unimplemented:
-        return {DEFAULT_VHOST}
+    return set(await default_queue_types(client))
 
 
 async def destinations_of_import(

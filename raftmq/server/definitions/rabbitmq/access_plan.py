@@ -106,11 +106,15 @@ class _AccessPlanner:
             self._user(user)
         # As in RabbitMQ, the last entry for a user and a virtual host replaces earlier ones.
         for permission in {(one.user, one.vhost): one for one in permissions}.values():
+            self._plan.left_out.add_unused_keys(permission, f"a permission of {permission.user}")
             if permission.user in self._plan.users:
                 self._permission(permission)
-        for restriction in self._definitions.topic_permissions:
-            if restriction.user in self._plan.users and restriction.vhost in self._vhosts:
+        for restriction in (one for one in self._definitions.topic_permissions if one.vhost in self._vhosts):
+            self._plan.left_out.add_unused_keys(restriction, f"a topic permission of {restriction.user}")
+            if restriction.user in self._plan.users:
                 self._topic_permission(restriction)
+            else:
+                self._plan.left_out.add("topic permissions", "their user is not imported", restriction.user)
         return self._plan
 
     def _user(self, user: User) -> None:
@@ -121,7 +125,11 @@ class _AccessPlanner:
             plan.left_out.add("users", str(error), user.name)
             return
         plan.users[user.name] = PlannedUser(make, "administrator" in user.tags)
-        if make is None:
+        plan.left_out.add_unused_keys(user, f"user {user.name}")
+        if make is None and (user.password_hash or user.password == ""):
+            why = "their password is blank, so they cannot log in with a password and need a client certificate"
+            plan.changed.add("users", why, user.name)
+        elif make is None:
             plan.changed.add("users", "they have no password in the file, so they need a client certificate", user.name)
         elif user.name == _GUEST:
             plan.changed.add("users", "RabbitMQ may limit this user to localhost, but raftmq does not", user.name)
@@ -234,11 +242,15 @@ def _has_one_pattern(permission: Permission) -> bool:
 def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
     """Return a function that derives a user's password verifiers (salted hashes), or None if there is no password.
 
+    A blank password counts as none: RabbitMQ stores its hash, but never accepts it.
+
     Raises ValueError or InvalidArgument, whose message never contains the password or its hash.
     """
     if problem := user_name_problem(user.name):
         raise ValueError(problem)
     if not user.password_hash and not user.password:
+        return None
+    if user.password_hash and rabbitmq_passwords.is_hash_of(*_decoded_hash(user), ""):
         return None
     check_name(user.name, "")
     if user.password_hash:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 
 def _as_table(value: Any) -> Any:
@@ -24,7 +25,30 @@ def _as_list(value: Any) -> Any:
 Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
 
 
-class VhostObject(BaseModel):
+VOID = "undefined"
+"""How RabbitMQ exports a field or a header that has no value."""
+_QUEUE_TYPES = {"rabbit_classic_queue": "classic", "rabbit_quorum_queue": "quorum", "rabbit_stream_queue": "stream"}
+"""Some releases export the module that implements a queue type instead of its name."""
+
+
+class Exported(BaseModel):
+    """A part of the file. Its fields are the keys that the import uses, and all other keys are kept for the report."""
+
+    model_config = ConfigDict(extra="allow")
+
+    def unused_keys(self) -> Iterator[str]:
+        """Yield the keys that have a value and no field, such as "limits.max-connections". Values may be secret, so
+        they are never shown.
+        """
+        for key, value in (self.model_extra or {}).items():
+            nested = {f"{key}.{name}": one for name, one in value.items()} if isinstance(value, dict) else {key: value}
+            yield from (name for name, one in nested.items() if one not in (None, "", VOID, [], {}))
+        for name in type(self).model_fields:
+            if isinstance(part := getattr(self, name), Exported):
+                yield from (f"{name}.{key}" for key in part.unused_keys())
+
+
+class VhostObject(Exported):
     """An exported object that belongs to a virtual host."""
 
     vhost: str | None = None
@@ -70,11 +94,34 @@ class Parameter(VhostObject):
 
     component: str
     name: str
+    value: Any = Field(None, repr=False)
 
 
-class NamedObject(BaseModel):
-    """An exported object of which only the name is needed."""
+class NamedObject(Exported):
+    """An exported object that has a name."""
 
+    name: str
+
+
+class VhostMetadata(Exported):
+    default_queue_type: Any = None
+
+
+class VhostSettings(Exported):
+    """The settings of a virtual host. Depending on its release, RabbitMQ exports them in `metadata` or beside it."""
+
+    default_queue_type: Any = None
+    metadata: Annotated[VhostMetadata, BeforeValidator(_as_table)] = VhostMetadata()
+
+    @property
+    def queue_type(self) -> str:
+        """The default queue type, or "" if the file has none."""
+        given = (self.default_queue_type, self.metadata.default_queue_type)
+        found = next((str(one) for one in given if one not in (None, "", VOID)), "")
+        return _QUEUE_TYPES.get(found, found)
+
+
+class ExportedVhost(VhostSettings):
     name: str
 
 
@@ -105,8 +152,8 @@ class TopicPermission(VhostObject):
     read: str = ""
 
 
-class Definitions(BaseModel):
-    """The contents of a definitions file."""
+class Definitions(VhostSettings):
+    """The contents of a definitions file. The export of a single virtual host has its settings at the top level."""
 
     queues: list[QueueOrExchange] = []
     exchanges: list[QueueOrExchange] = []
@@ -118,7 +165,7 @@ class Definitions(BaseModel):
     users: list[User] = []
     permissions: list[Permission] = []
     topic_permissions: list[TopicPermission] = []
-    vhosts: list[NamedObject] = []
+    vhosts: list[ExportedVhost] = []
 
     @model_validator(mode="before")
     @classmethod
@@ -126,11 +173,14 @@ class Definitions(BaseModel):
         """Move the operator policies, which RabbitMQ exports among the parameters, to a field of their own."""
         if not isinstance(parameters := document.get("parameters"), list):
             return document
-        policies, others = [], []
+        if not isinstance(policies := document.get("operator_policies", []), list):
+            return document
+        policies, others = [*policies], []
         for one in parameters:
             if isinstance(one, dict) and one.get("component") == "operator_policy":
+                named = {key: value for key, value in one.items() if key not in ("component", "value")}
                 value = _as_table(one.get("value"))
-                policies.append(one | value if isinstance(value, dict) else one)
+                policies.append(named | value if isinstance(value, dict) else named)
             else:
                 others.append(one)
         return document | {"parameters": others, "operator_policies": policies}
@@ -138,7 +188,11 @@ class Definitions(BaseModel):
     @property
     def vhost_names(self) -> list[str]:
         """All virtual hosts that the file names."""
-        owners = (thing.vhost for thing in (*self.queues, *self.exchanges, *self.policies, *self.permissions))
+        things = (
+            *self.queues, *self.exchanges, *self.bindings, *self.policies, *self.operator_policies, *self.parameters,
+            *self.permissions, *self.topic_permissions,
+        )  # fmt: skip
+        owners = (thing.vhost for thing in things)
         return sorted({*(vhost.name for vhost in self.vhosts), *(name for name in owners if name is not None)})
 
     @property

@@ -27,12 +27,21 @@ from raftmq.core.metadata.policy_definitions import (
     decode,
     effective_arguments,
 )
+from raftmq.core.metadata.virtual_hosts import QUEUE_TYPES
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.field_tables import SHORT_BYTES_MAX
-from raftmq.server.definitions.rabbitmq.export_schema import Definitions, ExportedBinding, QueueOrExchange, VhostObject
+from raftmq.server.definitions.rabbitmq.export_schema import (
+    VOID,
+    Definitions,
+    Exported,
+    ExportedBinding,
+    QueueOrExchange,
+    VhostObject,
+    VhostSettings,
+)
 from raftmq.server.definitions.rabbitmq.policies import converted
 
 P = TypeVar("P", bound=VhostObject)
@@ -49,8 +58,11 @@ _ONLY_IMPORTED_QUEUES = (
 )
 _DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 _OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
-_VOID = "undefined"
-"""How RabbitMQ exports a header of a binding that has no value."""
+_ABOUT_THE_FILE = frozenset({
+    "rabbit_version", "rabbitmq_version", "product_name", "product_version", "rabbitmq_definition_format",
+    "original_cluster_name", "original_vhost_name", "explanation",
+})  # fmt: skip
+"""The keys that describe the export itself, and define nothing."""
 
 
 class Remarks(dict[tuple[str, str], dict[str, None]]):
@@ -59,6 +71,9 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
     def add(self, what: str, why: str, *names: str) -> None:
         if names:
             self.setdefault((what, why), {}).update(dict.fromkeys(names))
+
+    def add_unused_keys(self, thing: Exported, title: str) -> None:
+        self.add("keys", NO_EQUAL, *(f"{key} of {title}" for key in thing.unused_keys()))
 
 
 @frozen
@@ -99,6 +114,7 @@ class Plan:
 
     vhost: VirtualHost = DEFAULT_VHOST
     """The virtual host of the cluster in which they are created."""
+    default_queue_type: str = ""
     queues: dict[str, Queue] = field(default_factory=dict)
     exchanges: dict[str, Exchange] = field(default_factory=dict)
     bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
@@ -140,11 +156,23 @@ def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> lis
         for thing in getattr(definitions, kind):
             parts[thing.vhost].append((kind, thing))
     plans, default = [], default_destination(vhosts)
+    exported = {vhost.name: [vhost] for vhost in definitions.vhosts}
+    top_level: dict[str, Any] = {key: getattr(definitions, key) for key in VhostSettings.model_fields}
     for name, into in vhosts.items():
         own = [*parts[name], *(parts[None] if into == default else ())]
         lists: dict[str, Any] = {kind: [thing for its_kind, thing in own if its_kind == kind] for kind in _OF_VHOST}
+        lists |= {"vhosts": exported.get(name, []), **(top_level if into == default else {})}
         plans.append(plan_of(Definitions.model_construct(**lists), name, into))
     return plans
+
+
+def left_out_of_file(definitions: Definitions) -> Remarks:
+    """Return what is skipped of the parts of the file that belong to no virtual host and no user."""
+    left_out = Remarks()
+    left_out.add("keys", NO_EQUAL, *(key for key in definitions.unused_keys() if key not in _ABOUT_THE_FILE))
+    own = (one.name for one in definitions.global_parameters if one.name != "internal_cluster_id")
+    left_out.add("global parameters", NO_EQUAL, *own)
+    return left_out
 
 
 def default_destination(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
@@ -163,6 +191,8 @@ class _Planner:
         self._leave_out = self._plan.left_out.add
         self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All exchanges that the plan may need."""
+        self._queue_type = ""
+        """The default queue type in the file, which raftmq may not support."""
         self._dead_letter_anywhere: set[str] = set()
         """The names of the policies that dead-letter to the default exchange without a routing key."""
 
@@ -171,6 +201,7 @@ class _Planner:
 
     def plan(self) -> Plan:
         definitions = self._definitions
+        self._settings()
         for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
             found = converted(self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator)
             self._plan.policies += found
@@ -188,7 +219,28 @@ class _Planner:
         for bound in self._here(definitions.bindings):
             self._binding(bound)
         self._others()
+        self._unused_keys()
         return self._plan
+
+    def _settings(self) -> None:
+        named = [vhost for vhost in self._definitions.vhosts if vhost.name == self._vhost]
+        for vhost in named:
+            self._plan.left_out.add_unused_keys(vhost, f"virtual host {vhost.name}")
+        self._queue_type = next((one.queue_type for one in (*named, self._definitions) if one.queue_type), "")
+        if self._queue_type in QUEUE_TYPES:
+            self._plan.default_queue_type = self._queue_type
+        elif self._queue_type:
+            self._leave_out("default queue types", f"it must be {' or '.join(QUEUE_TYPES)}", self._queue_type)
+
+    def _unused_keys(self) -> None:
+        definitions, report = self._definitions, self._plan.left_out.add_unused_keys
+        for kind, things in (("queue", definitions.queues), ("exchange", definitions.exchanges)):
+            for thing in self._here(things):
+                report(thing, f"{kind} {thing.name}")
+        for policy in self._here([*definitions.policies, *definitions.operator_policies]):
+            report(policy, f"policy {policy.name}")
+        for bound in self._here(definitions.bindings):
+            report(bound, f"binding {bound}")
 
     def _others(self) -> None:
         definitions, leave_out = self._definitions, self._leave_out
@@ -215,7 +267,7 @@ class _Planner:
 
     def _queue(self, queue: QueueOrExchange) -> None:
         kind = queue.arguments.get("x-queue-type")
-        kind = kind if kind not in (None, _VOID) else queue.type or "classic"
+        kind = kind if kind not in (None, VOID) else queue.type or self._queue_type or "classic"
         if not queue.durable or queue.auto_delete:
             self._leave_out("queues", TEMPORARY, queue.name)
         elif kind == "stream":
@@ -269,6 +321,8 @@ class _Planner:
 
     def _exchange(self, exchange: QueueOrExchange) -> None:
         if exchange.name in BUILT_IN or not exchange.name:
+            shown = (f"{name}={value!r} of {exchange.name}" for name, value in exchange.arguments.items())
+            self._leave_out("arguments", "a built-in exchange has none", *shown)
             return
         if not exchange.durable:
             self._leave_out("exchanges", TEMPORARY, exchange.name)
@@ -323,7 +377,7 @@ class _Planner:
             self._leave_out("bindings", LOOSE, str(bound))
             return
         kind = self._exchanges[source].kind
-        arguments = {name: None if value == _VOID else value for name, value in bound.arguments.items()}
+        arguments = {name: None if value == VOID else value for name, value in bound.arguments.items()}
         topic, exchange = (to, "") if to_queue else ("", to)
         try:
             binding = declarations.binding_of(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
@@ -332,7 +386,7 @@ class _Planner:
             self._leave_out("bindings", str(error), str(bound))
             return
         if arguments != bound.arguments:
-            why = f'"{_VOID}" matches any value, because RabbitMQ exports a header without a value that way'
+            why = f'"{VOID}" matches any value, because RabbitMQ exports a header without a value that way'
             self._plan.changed.add("bindings", why, str(bound))
         self._place(source)
         self._place(exchange)
