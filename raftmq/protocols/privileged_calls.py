@@ -58,6 +58,10 @@ AMQP_IMPLICIT_EXCHANGES = Grant(rpc_methods.DECLARE_EXCHANGE, rpc_methods.DELETE
 """The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
 an auto-delete exchange is deleted with its last binding. Clients expect both from the server."""
 
+AMQP_HOLDING_QUEUE = Grant(rpc_methods.CREATE_TOPIC)
+"""The queue that holds a virtual host's delayed messages is created for the first of them. Its publisher needs only
+`write` on the delayed exchange."""
+
 SNS_DELIVERY = Grant(rpc_methods.PRODUCE)
 """A publisher needs `write` on the SNS topic only. The user who subscribed a queue needed `write` on that queue."""
 

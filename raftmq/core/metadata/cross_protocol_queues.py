@@ -26,6 +26,8 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 AMQP, SQS, KAFKA = "amqp", "sqs", "kafka"
 PROTOCOL_GROUPS = (AMQP, SQS)
 """The names of the queue groups through which the clients of these protocols consume."""
+DELAYED_MESSAGES = "raftmq.delayed"
+"""The name of the queue in which a virtual host holds the messages of its delayed AMQP exchanges."""
 
 # The keys of a label that this module reads or writes:
 _IS_OWN = "is_own"

@@ -106,6 +106,7 @@ MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of 
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
+LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

@@ -18,7 +18,7 @@ from typing import Any
 from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
 from raftmq.core.metadata import policy_definitions as definitions
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
-from raftmq.core.metadata.cross_protocol_queues import AMQP, PROTOCOL_GROUPS, keeps_topic
+from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES, PROTOCOL_GROUPS, keeps_topic
 from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -47,10 +47,16 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     without queue groups is not a queue, and gets no policy.
 
     ``expires`` deletes only a queue of AMQP or SQS clients that no other group consumes. A mirrored topic gets no
-    policy until it is promoted, because a policy could remove messages that the source still holds.
+    policy until it is promoted, because a policy could remove messages that the source still holds. Nor does the
+    queue of delayed messages get one, because these have not reached their queues yet.
     """
     groups, prefix = image.queue_groups_of(topic.topic_id), prefix_of(topic.name)
-    if not groups or topic.mirror_source or prefix not in image.ranked_policies:
+    if (
+        not groups
+        or topic.mirror_source
+        or prefix not in image.ranked_policies
+        or topic.name == prefix + DELAYED_MESSAGES
+    ):
         return None
     name, arguments = _declaration(topic.name, topic.settings.amqp_settings)
     kind = definitions.QUORUM if arguments is None else definitions.queue_type(arguments)

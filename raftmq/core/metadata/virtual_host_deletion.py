@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, local_name
 from raftmq.core.metadata import virtual_hosts
+from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import ExchangeDeleted
 from raftmq.core.metadata.image import MetadataImage
@@ -25,9 +26,10 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
     topics = sorted(topic.topic_id for key, topic in image.topics.items() if vhost.contains(key))
     exchanges = sorted(filter(vhost.contains, image.exchanges))
     declared = [key for key in exchanges if not local_name(key).startswith("amq.")]
-    if (topics or declared) and not force:
+    queues = len(topics) - (vhost.prefix + DELAYED_MESSAGES in image.topics)
+    if (queues or declared) and not force:
         raise PreconditionFailed(
-            f"virtual host {name!r} is not empty (queues: {len(topics)}, exchanges: {len(declared)}): delete them "
+            f"virtual host {name!r} is not empty (queues: {queues}, exchanges: {len(declared)}): delete them "
             "first, or force the deletion",
             field="name",
         )

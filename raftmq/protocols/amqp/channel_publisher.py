@@ -216,10 +216,13 @@ class ChannelPublisher:
         if self.confirms:
             self._unconfirmed.append(receipt)
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
-        for target in route.targets:
-            target.put(envelope, body, receipt, delay_ms)
+        if is_held := delay_ms and self._node.delayed.can_hold:
+            self._node.delayed.hold(self._vhost, route, envelope, body, receipt)
+        else:
+            for target in route.targets:
+                target.put(envelope, body, receipt, delay_ms)
         self._connection.activity.published += 1
-        self._context.messages["published" if route.targets else "unroutable"] += 1
+        self._context.messages["published" if route.targets or is_held else "unroutable"] += 1
         if is_mandatory and not route.targets:
             code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)

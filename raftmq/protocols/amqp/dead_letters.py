@@ -20,6 +20,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration
+from raftmq.protocols.amqp.delayed_messages import HOLDING_QUEUE, DelayedMessages
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.message_envelope import Envelope
@@ -36,9 +37,10 @@ _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES":
 class DeadLetterRoutes:
     """Routes the dead letters of durable and transient queues through their dead-letter exchanges."""
 
-    def __init__(self, context: AmqpContext, routes: Routes) -> None:
+    def __init__(self, context: AmqpContext, routes: Routes, delayed: DelayedMessages) -> None:
         self._context = context
         self._routes = routes
+        self._delayed = delayed
         self._waiting: deque[tuple[VirtualHost, Envelope, list[str], bytes]] = deque()
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
@@ -70,6 +72,11 @@ class DeadLetterRoutes:
         self._context.messages["dropped"] += receipt.error is not None
 
     def _put(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
+        if route.delay_ms(envelope) and self._delayed.can_hold:
+            self._context.messages["dead_lettered"] += 1
+            self._delayed.hold(vhost, route, for_queue(envelope, HOLDING_QUEUE.name, vhost), body, receipt)
+            receipt.done()
+            return
         targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
         self._context.messages["dead_lettered" if targets else "dropped"] += 1
         for target in targets:

@@ -123,6 +123,15 @@ class Topic(Outbox[_Item]):
             deliver_at_ms = due_ms if delay_ms else 0
             if ttl_ms is not None:
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
+        self._add_record(envelope, body, receipt, priority, deliver_at_ms, expires_at_ms)
+
+    def schedule(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
+        """Add a message that only passes through this queue, so that its priority and TTL do not apply here."""
+        self._add_record(envelope, body, receipt, 0, self._context.view.local_partitions.wall_ms() + delay_ms, 0)
+
+    def _add_record(
+        self, envelope: Envelope, body: bytes, receipt: Receipt, priority: int, deliver_at_ms: int, expires_at_ms: int
+    ) -> None:
         image = self._context.cluster.image
         seals, is_legacy = image.users.seals, image.cluster_version < AMQP_HEADERS
         record = written_record(

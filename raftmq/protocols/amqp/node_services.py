@@ -17,6 +17,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.protocols.amqp.dead_letters import DeadLetterRoutes
+from raftmq.protocols.amqp.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.routing import Routes
@@ -57,7 +58,8 @@ class AmqpNode:
         )
         self.routes = Routes(context, directory, self.queues)
         self.topology: Topology = Topology(context, directory, self.gossip, self.queues)
-        self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes)
+        self.delayed = DelayedMessages(context, self.queues, self.routes)
+        self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes, self.delayed)
         self.bridge = TransientQueueBridge(context, self.queues, self.routes)
         self._remote_server = RemoteQueueServer(context, self.queues)
         self._image = MetadataImage()
@@ -100,6 +102,8 @@ class AmqpNode:
         self._image = image
         self.gossip.set_nodes(image.nodes)
         self.queues.follow_metadata()
+        if image.topics is not before.topics:
+            self.delayed.follow_metadata()
         if (
             image.rules is not before.rules
             or image.users is not before.users

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import VirtualHost, sibling_name
@@ -39,6 +40,8 @@ class Route:
     """The reason why the router rejects the message, if it does."""
     keys: tuple[str, ...] = ()
     """The broker name of each target."""
+    further_keys: tuple[str, ...] = ()
+    """The additional routing keys, if the message may be delayed and routed again."""
 
     def delay_ms(self, envelope: Envelope) -> int:
         """Return the delay that the header ``x-delay`` asks for. It may be any kind of number, or one as text."""
@@ -150,7 +153,7 @@ class Routes:
 
     def renewed(self, route: Route) -> Route:
         """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
-        return self._to(route.keys, may_delay=route.may_delay)
+        return replace(self._to(route.keys, may_delay=route.may_delay), further_keys=route.further_keys)
 
     def _route(self, vhost: VirtualHost, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
         name, keys = vhost.broker_name(envelope.exchange), (envelope.key, *further_keys)
@@ -165,7 +168,7 @@ class Routes:
             return None
         if not by_headers and not further_keys:
             self._known[vhost.prefix, envelope.route] = route
-        return route
+        return replace(route, further_keys=tuple(further_keys)) if further_keys and route.may_delay else route
 
     def _through(
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.common.virtual_hosts import VirtualHost, local_name, prefix_of
+from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import NotFound
 from raftmq.node.wiring import NodeCore
@@ -44,6 +45,10 @@ class ClusterView:
         """The virtual host that the request's URL names. Only handlers of such URLs may use this."""
         (vhost,) = self.vhosts.values()
         return vhost
+
+    def covers_queue(self, key: str) -> bool:
+        """Return whether a topic is in one of the `vhosts`, and is not its internal queue of delayed messages."""
+        return prefix_of(key) in self.vhosts and local_name(key) != DELAYED_MESSAGES
 
     def node_name(self, node: int) -> str:
         return f"{self.parts.config.cluster.cluster}@node-{node}"

@@ -73,7 +73,7 @@ async def _durable(view: ClusterView, topic: str) -> list[Row]:
         if request.skip >= response.total:
             break
     groups.sort(key=lambda group: (group.group == AMQP, _ready(group) + group.leased))
-    chosen = {group.topic: group for group in groups if prefix_of(group.topic) in view.vhosts}
+    chosen = {group.topic: group for group in groups if view.covers_queue(group.topic)}
     return [
         _durable_row(view, record, group, silent)
         async for group in in_turn(chosen.values())

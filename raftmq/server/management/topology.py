@@ -36,7 +36,9 @@ async def _amqp_queues(view: ClusterView) -> list[TopicRecord]:
     return [
         topic
         async for key, topic in in_turn(sorted(view.image.topics.items()))
-        if find(view.image, topic.topic_id, AMQP) is not None and _is_visible(view, Resource.TOPIC, key)
+        if find(view.image, topic.topic_id, AMQP) is not None
+        and view.covers_queue(key)
+        and view.client.sees(Resource.TOPIC, key)
     ]
 
 

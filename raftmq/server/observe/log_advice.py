@@ -225,6 +225,9 @@ ADVICE = {
     "dead letters wait": (
         "They cannot be sent to their topic or exchange; see 'detail'. They are kept, and sending is retried."
     ),
+    "delayed messages wait": (
+        "They are due, but a queue rejects them; see 'reason'. They are kept, and offered to that queue again."
+    ),
     "an entry would be too large for the other nodes": (
         "A queue call was rejected because of its size. Acknowledge or reject fewer messages at once."
     ),

@@ -1,0 +1,138 @@
+"""Delayed exchanges, on a simulated cluster. All sleeps are in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+from pamqp.commands import Basic, Exchange, Queue
+
+from tests.protocols.amqp.client import Client
+from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
+
+DELAY = {"x-delay": 10_000}
+DUE_S = 12
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    with front_end_cluster() as cluster:
+        yield cluster
+
+
+async def delayed_exchange(amqp: Client, name: str, kind: str = "fanout") -> None:
+    await amqp.exchange(name, "x-delayed-message", arguments={"x-delayed-type": kind})
+
+
+def test_a_message_follows_the_bindings_of_the_moment_when_it_is_due(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp, cluster.amqp(2) as service:
+            await delayed_exchange(amqp, "later", "direct")
+            for queue in ("unbound", "restarted"):
+                await service.declare(queue)
+                await service.bind(queue, "later", "key")
+            headers = {"BCC": ["copy"], **DELAY}
+            await amqp.publish("key", b"1", b"2", exchange="later", headers=headers, expiration="5000")
+            await service.call(Queue.Unbind(queue="unbound", exchange="later", routing_key="key"))
+            await service.call(Queue.Delete(queue="restarted"))
+            for queue, key in (("restarted", "key"), ("new", "copy")):
+                await service.declare(queue, auto_delete=True)
+                await service.bind(queue, "later", key)
+            assert await service.count("restarted") == 0
+            await asyncio.sleep(DUE_S)
+            first = await service.get("new")
+            assert (first.method.exchange, first.method.routing_key, first.properties.headers) == (
+                "later",
+                "key",
+                DELAY,
+            )
+            found = [await service.drain(queue) for queue in ("unbound", "restarted", "new")]
+            assert found == [[], [b"1", b"2"], [b"2"]]
+
+    cluster.run(scenario())
+
+
+def test_a_full_queue_gets_its_message_later_and_the_others_get_it_once(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await delayed_exchange(amqp, "both")
+            await amqp.declare("full", x_max_length=1, x_overflow="reject-publish")
+            await amqp.declare("free")
+            await amqp.publish("full", b"first")
+            for queue in ("full", "free"):
+                await amqp.bind(queue, "both")
+            await amqp.publish("", b"delayed", exchange="both", headers=DELAY)
+            await asyncio.sleep(DUE_S + 3)
+            assert (await amqp.get("full")).body == b"first"
+            await asyncio.sleep(DUE_S)
+            assert [await amqp.drain(queue) for queue in ("full", "free")] == [[b"delayed"], [b"delayed"]]
+
+    cluster.run(scenario())
+
+
+def test_a_delayed_dead_letter_keeps_its_history(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await delayed_exchange(amqp, "retry")
+            await amqp.declare("work", x_dead_letter_exchange="retry")
+            await amqp.publish("work", b"job", headers=DELAY)
+            for _ in range(2):
+                amqp.send(Basic.Reject((await amqp.get("work", no_ack=False)).tag, requeue=False))
+                await asyncio.sleep(3)
+                await amqp.bind("work", "retry")
+                assert await amqp.count("work") == 0
+                await asyncio.sleep(DUE_S)
+            assert [death["count"] for death in (await amqp.get("work")).properties.headers["x-death"]] == [2]
+
+    cluster.run(scenario())
+
+
+def test_waiting_messages_escape_policies_and_end_with_their_virtual_host(cluster: FrontEndCluster) -> None:
+    async def publish(body: bytes) -> list[bytes]:
+        async with cluster.amqp(2, "tenant") as amqp:
+            await delayed_exchange(amqp, "later")
+            await amqp.publish("", body, body, exchange="later", headers=DELAY)
+            if body == b"old":
+                await amqp.call(Exchange.Delete(exchange="later"))
+                return []
+            await amqp.declare("jobs")
+            await amqp.bind("jobs", "later")
+            await asyncio.sleep(DUE_S)
+            return await amqp.drain("jobs")
+
+    async def scenario() -> None:
+        async with cluster.grpc() as client:
+            await client.admin.create_virtual_host("tenant")
+            await publish(b"old")
+            await client.admin.delete_virtual_host("tenant")
+            await client.admin.create_virtual_host("tenant")
+            await client.policies.set("short", "^(?!jobs)", {"max-length": 1, "message-ttl": 1}, vhost="tenant")
+            await asyncio.sleep(1)
+            assert await publish(b"new") == [b"new", b"new"]
+
+    cluster.run(scenario())
+
+
+@pytest.mark.parametrize("failing", NODES)
+def test_a_message_arrives_although_a_node_fails(failing: int) -> None:
+    survivor = failing % len(NODES) + 1
+
+    async def publish() -> None:
+        async with cluster.amqp(failing) as amqp:
+            await delayed_exchange(amqp, "later")
+            await amqp.declare("jobs")
+            await amqp.bind("jobs", "later")
+            await amqp.publish("", b"first", exchange="later", headers={"x-delay": 1})
+            await amqp.publish("", b"second", exchange="later", headers=DELAY)
+            await asyncio.sleep(2)
+
+    async def consume() -> list[bytes]:
+        await asyncio.sleep(2 * DUE_S)
+        async with cluster.amqp(survivor) as amqp:
+            return await amqp.drain("jobs")
+
+    with front_end_cluster() as cluster:
+        cluster.run(publish())
+        cluster.sim.nodes[failing].kill(silently=True)
+        assert cluster.run(consume()) == [b"first", b"second"]
