@@ -136,7 +136,7 @@ class Node:
                 is_host=self._is_host,
             )
         observed.security = self._security
-        self._client_listeners = client_listeners(config, self._security)
+        self._client_listeners = observed.listeners = client_listeners(config, self._security)
         await self._serve_pages()
         for listener in self._client_listeners:
             if isinstance(listener.security, ServerTls):

@@ -1453,7 +1453,7 @@ class GetServerInfoResponse(_message.Message):
       the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest;
-      AlterVirtualHost and `VirtualHost.default_queue_type`.
+      AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftmq/v1/connections.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/types.proto\"\xb2\x01\n\x16ListConnectionsRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x15\n\rname_contains\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\x12\r\n\x05group\x18\x05 \x01(\t\x12\x0c\n\x04skip\x18\x06 \x01(\r\x12\r\n\x05limit\x18\x07 \x01(\r\x12\x0f\n\x07sort_by\x18\x08 \x01(\t\x12\x12\n\ndescending\x18\t \x01(\x08\"\xc7\x01\n\x17ListConnectionsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12*\n\x0b\x63onnections\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.Connection\x12\r\n\x05total\x18\x03 \x01(\r\x12\x17\n\x0fsilent_node_ids\x18\x04 \x03(\r\x12-\n\rlease_holders\x18\x05 \x03(\x0b\x32\x16.raftmq.v1.LeaseHolder\"\xc7\x03\n\nConnection\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x13\n\x0b\x63lient_name\x18\x06 \x01(\t\x12\x30\n\rconnected_for\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12+\n\x08idle_for\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tpublished\x18\t \x01(\x04\x12\x11\n\tdelivered\x18\n \x01(\x04\x12\x17\n\x0fpublished_per_s\x18\x0b \x01(\x01\x12\x17\n\x0f\x64\x65livered_per_s\x18\x0c \x01(\x01\x12\x16\n\x0eunacknowledged\x18\r \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12&\n\tconsumers\x18\x0f \x03(\x0b\x32\x13.raftmq.v1.Consumer\x12\x16\n\x0e\x63onsumer_count\x18\x10 \x01(\r\x12\r\n\x05vhost\x18P \x01(\t\"\x97\x02\n\x08\x43onsumer\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08is_queue\x18\x03 \x01(\x08\x12\x12\n\nqueue_name\x18\x04 \x01(\t\x12\x14\n\x0cis_transient\x18\x05 \x01(\x08\x12\x0c\n\x04name\x18\x06 \x01(\t\x12\x12\n\npartitions\x18\x07 \x03(\r\x12\x16\n\x0eunacknowledged\x18\x08 \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08prefetch\x18\n \x01(\r\x12+\n\x08idle_for\x18\x0b \x01(\x0b\x32\x19.google.protobuf.Duration\"\xa0\x01\n\x0bLeaseHolder\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12\x16\n\x0eunacknowledged\x18\x05 \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\"4\n\x16\x43loseConnectionRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"D\n\x17\x43loseConnectionResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader2\xc1\x01\n\x0b\x43onnections\x12X\n\x0fListConnections\x12!.raftmq.v1.ListConnectionsRequest\x1a\".raftmq.v1.ListConnectionsResponse\x12X\n\x0f\x43loseConnection\x12!.raftmq.v1.CloseConnectionRequest\x1a\".raftmq.v1.CloseConnectionResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftmq/v1/connections.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/types.proto\"\xcc\x01\n\x16ListConnectionsRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x10\n\x08protocol\x18\x02 \x01(\t\x12\x15\n\rname_contains\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\x12\r\n\x05group\x18\x05 \x01(\t\x12\x0c\n\x04skip\x18\x06 \x01(\r\x12\r\n\x05limit\x18\x07 \x01(\r\x12\x0f\n\x07sort_by\x18\x08 \x01(\t\x12\x12\n\ndescending\x18\t \x01(\x08\x12\x18\n\x10include_channels\x18\n \x01(\x08\"\xc7\x01\n\x17ListConnectionsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12*\n\x0b\x63onnections\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.Connection\x12\r\n\x05total\x18\x03 \x01(\r\x12\x17\n\x0fsilent_node_ids\x18\x04 \x03(\r\x12-\n\rlease_holders\x18\x05 \x03(\x0b\x32\x16.raftmq.v1.LeaseHolder\"\xed\x03\n\nConnection\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x13\n\x0b\x63lient_name\x18\x06 \x01(\t\x12\x30\n\rconnected_for\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12+\n\x08idle_for\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tpublished\x18\t \x01(\x04\x12\x11\n\tdelivered\x18\n \x01(\x04\x12\x17\n\x0fpublished_per_s\x18\x0b \x01(\x01\x12\x17\n\x0f\x64\x65livered_per_s\x18\x0c \x01(\x01\x12\x16\n\x0eunacknowledged\x18\r \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12&\n\tconsumers\x18\x0f \x03(\x0b\x32\x13.raftmq.v1.Consumer\x12\x16\n\x0e\x63onsumer_count\x18\x10 \x01(\r\x12\r\n\x05vhost\x18P \x01(\t\x12$\n\x08\x63hannels\x18Q \x03(\x0b\x32\x12.raftmq.v1.Channel\"\xc1\x01\n\x07\x43hannel\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x10\n\x08prefetch\x18\x02 \x01(\r\x12\x10\n\x08\x63onfirms\x18\x03 \x01(\x08\x12\x18\n\x10is_transactional\x18\x04 \x01(\x08\x12\x16\n\x0eunacknowledged\x18\x05 \x01(\x04\x12\x13\n\x0bunconfirmed\x18\x06 \x01(\x04\x12\x13\n\x0buncommitted\x18\x07 \x01(\x04\x12&\n\tconsumers\x18\x08 \x03(\x0b\x32\x13.raftmq.v1.Consumer\"\xcf\x02\n\x08\x43onsumer\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08is_queue\x18\x03 \x01(\x08\x12\x12\n\nqueue_name\x18\x04 \x01(\t\x12\x14\n\x0cis_transient\x18\x05 \x01(\x08\x12\x0c\n\x04name\x18\x06 \x01(\t\x12\x12\n\npartitions\x18\x07 \x03(\r\x12\x16\n\x0eunacknowledged\x18\x08 \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08prefetch\x18\n \x01(\r\x12+\n\x08idle_for\x18\x0b \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06no_ack\x18\x0c \x01(\x08\x12\x14\n\x0cis_exclusive\x18\r \x01(\x08\x12\x10\n\x08priority\x18\x0e \x01(\x03\"\xa0\x01\n\x0bLeaseHolder\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12\x16\n\x0eunacknowledged\x18\x05 \x01(\x04\x12\x38\n\x15oldest_unacknowledged\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\"4\n\x16\x43loseConnectionRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"D\n\x17\x43loseConnectionResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader2\xc1\x01\n\x0b\x43onnections\x12X\n\x0fListConnections\x12!.raftmq.v1.ListConnectionsRequest\x1a\".raftmq.v1.ListConnectionsResponse\x12X\n\x0f\x43loseConnection\x12!.raftmq.v1.CloseConnectionRequest\x1a\".raftmq.v1.CloseConnectionResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,19 +34,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.v1.connections_pb2',
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LISTCONNECTIONSREQUEST']._serialized_start=98
-  _globals['_LISTCONNECTIONSREQUEST']._serialized_end=276
-  _globals['_LISTCONNECTIONSRESPONSE']._serialized_start=279
-  _globals['_LISTCONNECTIONSRESPONSE']._serialized_end=478
-  _globals['_CONNECTION']._serialized_start=481
-  _globals['_CONNECTION']._serialized_end=936
-  _globals['_CONSUMER']._serialized_start=939
-  _globals['_CONSUMER']._serialized_end=1218
-  _globals['_LEASEHOLDER']._serialized_start=1221
-  _globals['_LEASEHOLDER']._serialized_end=1381
-  _globals['_CLOSECONNECTIONREQUEST']._serialized_start=1383
-  _globals['_CLOSECONNECTIONREQUEST']._serialized_end=1435
-  _globals['_CLOSECONNECTIONRESPONSE']._serialized_start=1437
-  _globals['_CLOSECONNECTIONRESPONSE']._serialized_end=1505
-  _globals['_CONNECTIONS']._serialized_start=1508
-  _globals['_CONNECTIONS']._serialized_end=1701
+  _globals['_LISTCONNECTIONSREQUEST']._serialized_end=302
+  _globals['_LISTCONNECTIONSRESPONSE']._serialized_start=305
+  _globals['_LISTCONNECTIONSRESPONSE']._serialized_end=504
+  _globals['_CONNECTION']._serialized_start=507
+  _globals['_CONNECTION']._serialized_end=1000
+  _globals['_CHANNEL']._serialized_start=1003
+  _globals['_CHANNEL']._serialized_end=1196
+  _globals['_CONSUMER']._serialized_start=1199
+  _globals['_CONSUMER']._serialized_end=1534
+  _globals['_LEASEHOLDER']._serialized_start=1537
+  _globals['_LEASEHOLDER']._serialized_end=1697
+  _globals['_CLOSECONNECTIONREQUEST']._serialized_start=1699
+  _globals['_CLOSECONNECTIONREQUEST']._serialized_end=1751
+  _globals['_CLOSECONNECTIONRESPONSE']._serialized_start=1753
+  _globals['_CLOSECONNECTIONRESPONSE']._serialized_end=1821
+  _globals['_CONNECTIONS']._serialized_start=1824
+  _globals['_CONNECTIONS']._serialized_end=2017
 # @@protoc_insertion_point(module_scope)

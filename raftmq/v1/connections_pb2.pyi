@@ -33,6 +33,7 @@ class ListConnectionsRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     SORT_BY_FIELD_NUMBER: _builtins.int
     DESCENDING_FIELD_NUMBER: _builtins.int
+    INCLUDE_CHANNELS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """If set, return this node's raw data: its connections, unsorted and with idle consumers, and the
     `lease_holders` of the partitions that it leads.
@@ -56,6 +57,8 @@ class ListConnectionsRequest(_message.Message):
     message comes first.
     """
     descending: _builtins.bool
+    include_channels: _builtins.bool
+    """Also return the channels of AMQP connections."""
     def __init__(
         self,
         *,
@@ -68,10 +71,11 @@ class ListConnectionsRequest(_message.Message):
         limit: _builtins.int = ...,
         sort_by: _builtins.str = ...,
         descending: _builtins.bool = ...,
+        include_channels: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "group", b"group", "limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "protocol", b"protocol", "skip", b"skip", "sort_by", b"sort_by", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "group", b"group", "include_channels", b"include_channels", "limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "protocol", b"protocol", "skip", b"skip", "sort_by", b"sort_by", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -142,6 +146,7 @@ class Connection(_message.Message):
     CONSUMERS_FIELD_NUMBER: _builtins.int
     CONSUMER_COUNT_FIELD_NUMBER: _builtins.int
     VHOST_FIELD_NUMBER: _builtins.int
+    CHANNELS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """An id that is never reused, such as "2-1-17"."""
     node_id: _builtins.int
@@ -180,6 +185,10 @@ class Connection(_message.Message):
     def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]:
         """At most 100, starting with the one that has the oldest unacknowledged message."""
 
+    @_builtins.property
+    def channels(self) -> _containers.RepeatedCompositeFieldContainer[Global___Channel]:
+        """Set only with `include_channels`, and only by nodes of API level 15 or later."""
+
     def __init__(
         self,
         *,
@@ -200,14 +209,64 @@ class Connection(_message.Message):
         consumers: _abc.Iterable[Global___Consumer] | None = ...,
         consumer_count: _builtins.int = ...,
         vhost: _builtins.str = ...,
+        channels: _abc.Iterable[Global___Channel] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["connected_for", b"connected_for", "idle_for", b"idle_for", "oldest_unacknowledged", b"oldest_unacknowledged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "channels", b"channels", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Connection: _TypeAlias = Connection  # noqa: Y015
+
+@_typing.final
+class Channel(_message.Message):
+    """A channel of an AMQP connection."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    PREFETCH_FIELD_NUMBER: _builtins.int
+    CONFIRMS_FIELD_NUMBER: _builtins.int
+    IS_TRANSACTIONAL_FIELD_NUMBER: _builtins.int
+    UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_FIELD_NUMBER: _builtins.int
+    CONSUMERS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    prefetch: _builtins.int
+    """The prefetch limit of new consumers, or 0 if there is none."""
+    confirms: _builtins.bool
+    """Whether it uses publisher confirms."""
+    is_transactional: _builtins.bool
+    unacknowledged: _builtins.int
+    unconfirmed: _builtins.int
+    """Published messages that wait for their confirm."""
+    uncommitted: _builtins.int
+    """Published messages that wait for the commit of the transaction."""
+    @_builtins.property
+    def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]:
+        """All its consumers that the caller may describe."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        prefetch: _builtins.int = ...,
+        confirms: _builtins.bool = ...,
+        is_transactional: _builtins.bool = ...,
+        unacknowledged: _builtins.int = ...,
+        unconfirmed: _builtins.int = ...,
+        uncommitted: _builtins.int = ...,
+        consumers: _abc.Iterable[Global___Consumer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirms", b"confirms", "consumers", b"consumers", "is_transactional", b"is_transactional", "number", b"number", "prefetch", b"prefetch", "unacknowledged", b"unacknowledged", "uncommitted", b"uncommitted", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Channel: _TypeAlias = Channel  # noqa: Y015
 
 @_typing.final
 class Consumer(_message.Message):
@@ -226,6 +285,9 @@ class Consumer(_message.Message):
     OLDEST_UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
     IDLE_FOR_FIELD_NUMBER: _builtins.int
+    NO_ACK_FIELD_NUMBER: _builtins.int
+    IS_EXCLUSIVE_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     """The queue group or consumer group. It is empty for a plain fetch, such as a Kafka client's."""
@@ -240,6 +302,12 @@ class Consumer(_message.Message):
     unacknowledged: _builtins.int
     prefetch: _builtins.int
     """The AMQP prefetch limit, or 0 if there is none."""
+    no_ack: _builtins.bool
+    """Whether an AMQP consumer's messages count as acknowledged when they are delivered."""
+    is_exclusive: _builtins.bool
+    """Whether an AMQP consumer excludes all others from its queue."""
+    priority: _builtins.int
+    """The `x-priority` of an AMQP consumer."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions that it reads. Empty means any partition."""
@@ -266,10 +334,13 @@ class Consumer(_message.Message):
         oldest_unacknowledged: _duration_pb2.Duration | None = ...,
         prefetch: _builtins.int = ...,
         idle_for: _duration_pb2.Duration | None = ...,
+        no_ack: _builtins.bool = ...,
+        is_exclusive: _builtins.bool = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idle_for", b"idle_for", "oldest_unacknowledged", b"oldest_unacknowledged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "idle_for", b"idle_for", "is_queue", b"is_queue", "is_transient", b"is_transient", "name", b"name", "oldest_unacknowledged", b"oldest_unacknowledged", "partitions", b"partitions", "prefetch", b"prefetch", "queue_name", b"queue_name", "topic", b"topic", "unacknowledged", b"unacknowledged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "idle_for", b"idle_for", "is_exclusive", b"is_exclusive", "is_queue", b"is_queue", "is_transient", b"is_transient", "name", b"name", "no_ack", b"no_ack", "oldest_unacknowledged", b"oldest_unacknowledged", "partitions", b"partitions", "prefetch", b"prefetch", "priority", b"priority", "queue_name", b"queue_name", "topic", b"topic", "unacknowledged", b"unacknowledged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

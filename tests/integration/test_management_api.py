@@ -9,10 +9,12 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import aiohttp
 import pytest
 import pytest_asyncio
+from pamqp.commands import Basic
 from yarl import URL
 
 from raftmq.cli.local_cluster import LocalCluster
@@ -43,6 +45,9 @@ EXPORT = {
     "users": [user("root", "root") | {"tags": ["administrator"]}, user("ann", "ann"), user("admin", "admin")],
     "permissions": [permission("ann", "/", r"^work\..*", r"^work\..*", r"^work\..*")],
     "policies": [policy("short", r"^work\.", {"max-length": 9, "ha-mode": "all"}, "queues")],
+    "parameters": [
+        {"vhost": "/", "component": "operator_policy", "name": "cap", "value": {"pattern": "^$", "definition": {}}}
+    ],
     "queues": [queue("work.a/b", {"x-max-length": 70}), queue("work.c"), queue("secret"), queue("q", vhost="live")],
     "exchanges": [exchange("shop", "headers")],
     "bindings": [binding("shop", "secret", "key") | {"arguments": {"x-match": "any", "size": 3, "kind": "a"}}],
@@ -112,12 +117,49 @@ async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> N
         assert await node.get("vhosts/live/connections") == []
 
 
+async def test_channels_and_consumers(node: Node) -> None:
+    async with dialled(node.amqp_port) as amqp:
+        await amqp.open("root", "root")
+        await amqp.publish("work.c", b"1")
+        tag = await amqp.consume("work.c", prefetch=7, exclusive=True)
+        delivery = await amqp.delivery()
+        (consumer,) = await node.get("consumers/%2F")
+        fields = [consumer[key] for key in ("consumer_tag", "queue", "prefetch_count", "ack_required", "exclusive")]
+        assert fields == [tag, {"name": "work.c", "vhost": "/"}, 7, True, True]
+        details = consumer["channel_details"]
+        channel = await node.get(f"channels/{quote(details['name'])}")
+        assert channel.pop("consumer_details") == [consumer]
+        assert [channel[key] for key in ("number", "confirm", "messages_unacknowledged")] == [1, True, 1]
+        assert await node.get(f"connections/{quote(details['connection_name'])}/channels") == [channel]
+        assert await node.get("consumers/live") == await node.get("vhosts/live/channels") == []
+        amqp.send(Basic.Ack(delivery.tag))
+        await amqp.close()
+
+
+async def test_users_have_their_permissions_and_no_secrets(node: Node) -> None:
+    assert await node.get("users/ann") == {"name": "ann", "tags": [], "limits": {}}
+    assert [one["name"] for one in await node.get("users") if one["tags"]] == ["admin", "root"]
+    work = r"^(work\..*)$"
+    assert await node.get("users/ann/permissions") == [permission("ann", "/", work, work, work)]
+    assert await node.get("permissions/live/root") == permission("root", "live")
+
+
+async def test_a_node_has_its_resource_usage(node: Node) -> None:
+    found = await node.get("nodes/shop@node-1")
+    assert (found["running"], found["mem_used"] > 0, found["uptime"] > 0) == (True, True, True)
+
+
 async def test_a_user_sees_only_what_the_acls_allow(node: Node) -> None:
     for path in ("queues", "exchanges", "bindings", "vhosts"):
         text = json.dumps(await node.get(path, "ann:ann"))
         assert not any(f'"{name}"' in text for name in ("secret", "shop", "live")), path
     assert [one["name"] for one in await node.get("queues/%2F", "ann:ann")] == ["work.a/b", "work.c"]
-    statuses = {"queues/%2F/secret": 404, "queues/live": 404, "connections": 403, "definitions": 403, "nodes": 403}
+    denied = (
+        "connections channels consumers consumers/%2F definitions nodes nodes/shop@node-1 users users/ann permissions "
+        "permissions/%2F/root users/admin/permissions operator-policies/%2F/cap parameters"
+    )
+    statuses = {"queues/%2F/secret": 404, "queues/live": 404, **dict.fromkeys(denied.split(), 403)}
+    assert (await node.get("overview", "ann:ann"))["listeners"] == []
     assert {path: (await node.request(path, "ann:ann"))[0] for path in statuses} == statuses
 
 
@@ -146,7 +188,23 @@ async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node
         ("health/checks/alarms", 200),
         ("health/checks/node-is-quorum-critical", 200),
         ("health/checks/protocol-listener/amqp", 200),
+        ("health/checks/protocol-listener/AMQP0-9-1,https", 200),
+        ("health/checks/protocol-listener/amqps", 503),
+        ("health/checks/protocol-listener/amqp,http", 503),
         ("health/checks/protocol-listener/mqtt", 503),
+        ("health/checks/port-listener/1", 503),
+        ("health/checks/port-listener/amqp", 400),
+        ("health/checks/certificate-expiration/1/days", 200),
+        ("health/checks/certificate-expiration/99/years", 503),
+        ("health/checks/certificate-expiration/1/ages", 400),
+        ("operator-policies/%2F/cap", 200),
+        ("operator-policies/%2F/short", 404),
+        ("parameters/operator_policy/%2F/cap", 200),
+        ("users/nobody/permissions", 404),
+        ("permissions/live/ann", 404),
+        ("vhost-limits", 200),
+        ("shovels", 404),
+        ("federation-links/%2F", 404),
         ("exchanges/%2F/amq.default", 200),
         ("queues/%2F/%FF%00", 404),
         ("queues/%2F/a/b/c", 404),

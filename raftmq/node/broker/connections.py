@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import structlog
 
@@ -18,7 +18,7 @@ from raftmq.common.auth.permissions import Sees
 from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument, NotFound
 from raftmq.node.broker.cluster_service import OtherNodes
-from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ClientActivity, ConsumerState
+from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ChannelState, ClientActivity, ConsumerState
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
@@ -29,6 +29,7 @@ from raftmq.node.broker.monitoring.protocol_queue_names import queue_name
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.scatter_gather import AllNodes
 from raftmq.v1.connections_pb2 import (
+    Channel,
     CloseConnectionRequest,
     CloseConnectionResponse,
     Connection,
@@ -121,6 +122,8 @@ class ConnectionService:
             consumers = [state for state in activity.consumers() if is_wanted(state)]
             if consumers or not (request.topic or request.group):
                 row = self._connection(activity, consumers)
+                if request.include_channels:
+                    row.channels.extend(self._channel(channel, is_wanted) for channel in activity.channels())
                 names = [row.id, row.address, row.user, row.client_name]
                 names += [one.queue_name or one.topic for one in row.consumers]
                 if any(text in name.lower() for name in names):
@@ -146,6 +149,18 @@ class ConnectionService:
             consumers=map(self._consumer, consumers),
         )
 
+    def _channel(self, state: ChannelState, is_wanted: Callable[[ConsumerState], bool]) -> Channel:
+        return Channel(
+            number=state.number,
+            prefetch=state.prefetch,
+            confirms=state.confirms,
+            is_transactional=state.is_transactional,
+            unacknowledged=state.unacknowledged,
+            unconfirmed=state.unconfirmed,
+            uncommitted=state.uncommitted,
+            consumers=map(self._consumer, filter(is_wanted, state.consumers)),
+        )
+
     def _consumer(self, state: ConsumerState) -> Consumer:
         topic = self._view.controller.image.topics.get(state.topic)
         known_as = queue_name(topic, state.group) if state.is_queue and topic is not None else ""
@@ -160,6 +175,9 @@ class ConnectionService:
             unacknowledged=state.unacknowledged,
             oldest_unacknowledged=milliseconds(int(1000 * state.oldest_s)) if state.unacknowledged else None,
             prefetch=state.prefetch,
+            no_ack=state.no_ack,
+            is_exclusive=state.is_exclusive,
+            priority=state.priority,
             idle_for=milliseconds(int(1000 * state.idle_s)) if state.idle_s else None,
         )
 

@@ -126,6 +126,8 @@ if TYPE_CHECKING:
     from raftmq.v1.monitoring_pb2 import (
         CountDeadLettersRequest,
         CountDeadLettersResponse,
+        GetHistoryRequest,
+        GetHistoryResponse,
         ListQueueActivityRequest,
         ListQueueActivityResponse,
     )
@@ -292,6 +294,7 @@ REMOVE_RULES: Rpc[RemoveRulesRequest, RemoveRulesResponse] = Rpc("/raftmq.v1.Acc
 LIST_RULES: Rpc[ListRulesRequest, ListRulesResponse] = Rpc("/raftmq.v1.Access/ListRules")
 
 LIST_CONNECTIONS: Rpc[ListConnectionsRequest, ListConnectionsResponse] = Rpc("/raftmq.v1.Connections/ListConnections")
+GET_HISTORY: Rpc[GetHistoryRequest, GetHistoryResponse] = Rpc("/raftmq.v1.Monitoring/GetHistory")
 LIST_QUEUE_ACTIVITY: Rpc[ListQueueActivityRequest, ListQueueActivityResponse] = Rpc(
     "/raftmq.v1.Monitoring/ListQueueActivity"
 )

@@ -60,21 +60,21 @@ class Consumer:
         self.prefetch = subscriber.prefetch
         self._limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
         self._subscriber = subscriber
-        self._no_ack = request.no_ack
+        self.no_ack = request.no_ack
 
     def credit(self) -> int:
         subscriber = self._subscriber
         if not self.is_started or not subscriber.connection.takes_messages:
             return 0
         shared = subscriber.limit - subscriber.unsettled
-        credit = UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
+        credit = UNACKNOWLEDGED_MAX if self.no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
         return min(credit, subscriber.connection.quota_credit) if subscriber.quotas.active else credit
 
     def is_busy(self) -> bool:
         return self.unsettled >= max(BUSY_FROM, self.credit())
 
     def deliver(self, messages: Sequence[Message]) -> None:
-        self._subscriber.deliver(self.queue, self, messages, no_ack=self._no_ack)
+        self._subscriber.deliver(self.queue, self, messages, no_ack=self.no_ack)
 
     def cancelled(self) -> None:
         self._subscriber.cancelled(self)

@@ -231,6 +231,10 @@ class ChannelPublisher:
 
     # -- confirms ----------------------------------------------------------------------------------------------------
 
+    @property
+    def unconfirmed_count(self) -> int:
+        return len(self._unconfirmed)
+
     def _on_receipt(self, receipt: Receipt) -> None:
         self._connection.arrived(receipt.size)
         self._progress.reach(self._progress.ended + 1)

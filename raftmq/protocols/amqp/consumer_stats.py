@@ -1,11 +1,11 @@
-"""The consumers of an AMQP connection, as ``raftmq.v1.Connections`` reports them."""
+"""The channels and consumers of an AMQP connection, as ``raftmq.v1.Connections`` reports them."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
-from raftmq.node.broker.dispatch.client_activity import ConsumerState
+from raftmq.node.broker.dispatch.client_activity import ChannelState, ConsumerState
 from raftmq.protocols.amqp.channel import Channel
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
@@ -32,6 +32,20 @@ class AmqpActivity(TransportActivity):
         """Set the client's display name from the client properties that it sent in the handshake."""
         names = (properties.get("connection_name"), properties.get("product"))
         self.client_name = next((name for name in names if name and isinstance(name, str)), "")
+
+    def channels(self) -> Iterator[ChannelState]:
+        for channel in self._channels:
+            publisher, subscriber = channel.publisher, channel.subscriber
+            yield ChannelState(
+                number=channel.number,
+                prefetch=subscriber.prefetch,
+                confirms=publisher.confirms,
+                is_transactional=publisher.held is not None,
+                unacknowledged=subscriber.unacknowledged_count,
+                unconfirmed=publisher.unconfirmed_count,
+                uncommitted=len(publisher.held or ()),
+                consumers=[state for state in _consumers_of(subscriber, self.now()) if state.name],
+            )
 
     def consumers(self) -> Iterator[ConsumerState]:
         for channel in self._channels:
@@ -72,4 +86,7 @@ def _state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
         queue_name=redacted(queue.declared.name),
         is_transient=not queue.declared.is_durable,
         prefetch=0 if consumer is None else consumer.prefetch,
+        no_ack=consumer is not None and consumer.no_ack,
+        is_exclusive=consumer is not None and consumer.is_exclusive,
+        priority=0 if consumer is None else consumer.priority,
     )

@@ -24,6 +24,7 @@ import structlog
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.feature_gates import LATE_ROUTING
+from raftmq.core.records.headers import DEATH_VALID_IN
 from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
 from raftmq.node.broker import rpc_methods
 from raftmq.protocols import privileged_calls
@@ -201,7 +202,7 @@ class _DueMessageRouter:
             self._routing = None
 
     def _put(self, route: Route, message: Message, envelope: Envelope, progress: _Progress) -> None:
-        is_dead_letter = envelope.headers.get(x_death.VALID_IN) == self._queue.key
+        is_dead_letter = envelope.headers.get(DEATH_VALID_IN) == self._queue.key
         failed: dict[str, RaftmqError] = {}
         whole = Receipt(lambda _: self._finish(message, envelope, progress, failed))
 

@@ -26,7 +26,8 @@ class EffectiveDeclaration(Declaration):
 
     @classmethod
     def of(cls, declared: Declaration, arguments: Mapping[str, Any]) -> Self:
-        values = {one.name: getattr(declared, one.name) for one in fields(Declaration)} | {"arguments": arguments}
+        values = {one.name: getattr(declared, one.name) for one in fields(Declaration)}
+        values["arguments"] = arguments
         return cls(**values, declared=declared)
 
     @property

@@ -63,7 +63,8 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
         access.left_out.add("users", "the name is that of an administrator in raftmq", name)
         del access.users[name]
-    reports = [remarks for part in (*plans, access) for remarks in (part.left_out, part.changed)]
+    parts: list[Plan | AccessPlan] = [*plans, access]
+    reports = [remarks for part in parts for remarks in (part.left_out, part.changed)]
     for remarks in (*reports, left_out_of_file(definitions)):
         for (what, why), names in remarks.items():
             on_skipped(f"{what} {', '.join(names)}: {why}")

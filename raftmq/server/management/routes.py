@@ -21,7 +21,7 @@ from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
 from raftmq.node.broker import rpc_methods
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
-from raftmq.server.management import queues, status, topology
+from raftmq.server.management import connections, health, queues, status, topology, users
 from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, only
 from raftmq.server.management.pagination import encoded, listed, with_columns
 from raftmq.server.observe.authentication import caller_of
@@ -53,11 +53,27 @@ def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
     return handle
 
 
-def _one(rows: Rows, kind: str) -> Handler:
-    async def handle(view: ClusterView, *names: str) -> object:
-        return only(_matching(await rows(view), ("name",) * len(names), names), kind)
+def _list_of(rows: Callable[[ClusterView, str], Awaitable[list[Row]]]) -> Handler:
+    """Return a handler that lists what belongs to the object that the URL names."""
+
+    async def handle(view: ClusterView, name: str) -> object:
+        return await listed(await rows(view, name), view.query)
 
     return handle
+
+
+def _one(rows: Rows, kind: str, *fields: str) -> Handler:
+    """Return a handler for the object whose `fields`, by default its name, equal the URL's path parameters."""
+
+    async def handle(view: ClusterView, *names: str) -> object:
+        return only(_matching(await rows(view), fields or ("name",) * len(names), names), kind)
+
+    return handle
+
+
+async def _none(view: ClusterView, *_names: str) -> object:
+    """List a kind of object that raftmq does not have, so that tools which take an inventory keep working."""
+    return await listed([], view.query)
 
 
 async def _cluster_name(view: ClusterView) -> Row:
@@ -69,12 +85,19 @@ async def _who_am_i(view: ClusterView) -> Row:
 
 
 _BINDINGS = topology.binding_rows
+_OPERATOR_POLICIES = partial(topology.policy_rows, is_operator=True)
+_EMPTY_LISTS = (
+    "topic-permissions", "users/NAME/topic-permissions", "vhosts/VHOST/topic-permissions", "user-limits",
+    "user-limits/NAME", "vhost-limits", "vhost-limits/VHOST", "global-parameters", "feature-flags",
+    "deprecated-features", "deprecated-features/used",
+)  # fmt: skip
 _LISTS: Mapping[str, Handler] = {
     "queues": queues.list_queues,
     "exchanges": _list(topology.exchange_rows),
     "bindings": _list(_BINDINGS),
     "policies": _list(topology.policy_rows),
-    "operator-policies": _list(partial(topology.policy_rows, is_operator=True)),
+    "operator-policies": _list(_OPERATOR_POLICIES),
+    "consumers": _list(connections.consumer_rows),
 }
 ROUTES: Mapping[str, Handler] = {
     **_LISTS,
@@ -85,11 +108,29 @@ ROUTES: Mapping[str, Handler] = {
     "cluster-name": _cluster_name,
     "whoami": _who_am_i,
     "nodes": _list(status.node_rows),
+    "nodes/NAME": _one(status.node_rows, "node"),
     "vhosts": _list(status.vhost_rows),
     "vhosts/VHOST": _one(status.vhost_rows, "virtual host"),
-    "connections": _list(status.connection_rows),
-    "connections/NAME": _one(status.connection_rows, "connection"),
-    "vhosts/VHOST/connections": _list(status.connection_rows),
+    "connections": _list(connections.connection_rows),
+    "connections/NAME": _one(connections.connection_rows, "connection"),
+    "connections/username/NAME": _list(connections.connection_rows, "user"),
+    "connections/NAME/channels": _list_of(connections.channel_rows),
+    "vhosts/VHOST/connections": _list(connections.connection_rows),
+    "channels": _list(connections.channel_rows),
+    "channels/NAME": connections.get_channel,
+    "vhosts/VHOST/channels": _list(connections.channel_rows),
+    "users": _list(users.user_rows),
+    "users/without-permissions": _list(users.users_without_permissions),
+    "users/NAME": _one(users.user_rows, "user"),
+    "users/NAME/permissions": _list_of(users.permission_rows),
+    "permissions": _list(users.permission_rows),
+    "permissions/VHOST/NAME": _one(users.permission_rows, "permission", "user"),
+    "vhosts/VHOST/permissions": _list(users.permission_rows),
+    "parameters": _list(topology.parameter_rows),
+    "parameters/NAME": _list(topology.parameter_rows, "component"),
+    "parameters/NAME/VHOST": _list(topology.parameter_rows, "component"),
+    "parameters/NAME/VHOST/NAME": _one(topology.parameter_rows, "parameter", "component", "name"),
+    **dict.fromkeys(_EMPTY_LISTS, _none),
     "queues/VHOST/NAME": queues.get_queue,
     "queues/VHOST/NAME/bindings": _list(_BINDINGS, "destination", destination_type="queue"),
     "exchanges/VHOST/NAME": _one(topology.exchange_rows, "exchange"),
@@ -98,16 +139,18 @@ ROUTES: Mapping[str, Handler] = {
     "bindings/VHOST/e/NAME/q/NAME": _list(_BINDINGS, "source", "destination", destination_type="queue"),
     "bindings/VHOST/e/NAME/e/NAME": _list(_BINDINGS, "source", "destination", destination_type="exchange"),
     "policies/VHOST/NAME": _one(topology.policy_rows, "policy"),
-    "aliveness-test/VHOST": status.aliveness,
-    "healthchecks/node": status.readiness,
-    "health/checks/virtual-hosts": status.readiness,
-    "health/checks/is-in-service": status.readiness,
-    "health/checks/ready-to-serve-clients": status.readiness,
-    "health/checks/alarms": status.alarms,
-    "health/checks/local-alarms": partial(status.alarms, is_local=True),
-    "health/checks/node-is-quorum-critical": status.quorum_critical,
-    "health/checks/port-listener/NAME": status.listener,
-    "health/checks/protocol-listener/NAME": status.listener,
+    "operator-policies/VHOST/NAME": _one(_OPERATOR_POLICIES, "operator policy"),
+    "aliveness-test/VHOST": health.aliveness,
+    "healthchecks/node": health.readiness,
+    "health/checks/virtual-hosts": health.readiness,
+    "health/checks/is-in-service": health.readiness,
+    "health/checks/ready-to-serve-clients": health.readiness,
+    "health/checks/alarms": health.alarms,
+    "health/checks/local-alarms": partial(health.alarms, is_local=True),
+    "health/checks/node-is-quorum-critical": health.quorum_critical,
+    "health/checks/port-listener/NAME": health.port_listener,
+    "health/checks/protocol-listener/NAME": health.protocol_listener,
+    "health/checks/certificate-expiration/NAME/NAME": health.certificate_expiration,
 }
 """The handlers by their path below /api. VHOST and NAME stand for one percent-encoded segment."""
 
@@ -123,6 +166,9 @@ class ManagementApi:
         for first in dict.fromkeys(path.partition("/")[0] for path in ROUTES):
             routes.add_route("*", f"/api/{first}", self._respond)
             routes.add_route("*", f"/api/{first}/{{rest:.*}}", self._respond)
+        # Unknown paths get a JSON error too. The console has /api/session, and uses POST for the rest.
+        for method in ("GET", "HEAD", "PUT", "DELETE"):
+            routes.add_route(method, "/api/{unknown:(?!session$).*}", self._respond)
 
     async def _respond(self, request: web.Request) -> web.Response:
         headers = {**NO_STORE, "X-Content-Type-Options": "nosniff"}

@@ -151,15 +151,19 @@ def _exported_arguments(view: ClusterView, topic: TopicRecord) -> Row:
     return arguments
 
 
+async def parameter_rows(view: ClusterView) -> list[Row]:
+    """Return the runtime parameters. Of RabbitMQ's kinds, raftmq has only operator policies."""
+    return [
+        {"vhost": row.pop("vhost"), "component": "operator_policy", "name": row.pop("name"), "value": row}
+        for row in await policy_rows(view, is_operator=True)
+    ]
+
+
 async def definitions(view: ClusterView) -> Row:
     """Export the durable AMQP queues, exchanges, bindings and policies in RabbitMQ's format.
 
     Users are left out entirely. An import of users without their password hashes would lock them out.
     """
-    operator_policies = [
-        {"vhost": row.pop("vhost"), "component": "operator_policy", "name": row.pop("name"), "value": row}
-        for row in await policy_rows(view, is_operator=True)
-    ]
     queues = [
         {
             "name": declared_of(topic).name,
@@ -180,7 +184,7 @@ async def definitions(view: ClusterView) -> Row:
         **PRODUCT,
         **{name: [] for name in ("users", "permissions", "topic_permissions", "global_parameters")},
         "vhosts": [{"name": vhost.name, "metadata": vhost_metadata(view, vhost)} for vhost in view.vhosts.values()],
-        "parameters": operator_policies,
+        "parameters": await parameter_rows(view),
         "policies": await policy_rows(view),
         "queues": queues,
         "exchanges": exchanges,

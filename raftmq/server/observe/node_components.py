@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,7 @@ from raftmq.server.observe.monotonic_counters import MonotonicCounters
 if TYPE_CHECKING:
     from raftmq.protocols.amqp.server import AmqpFrontEnd
     from raftmq.protocols.sqs.server import SqsFrontEnd
+    from raftmq.server.listeners import ClientListener
 
 
 @dataclass(slots=True)
@@ -37,6 +38,7 @@ class NodeParts:
     lines_dropped: Callable[[], int] = lambda: 0
     """Returns the number of log lines that were dropped so far."""
     security: Security = PLAIN_TEXT
+    listeners: Sequence[ClientListener] = ()
     identity: StoreIdentity | None = None
     formation: Formation | None = None
     waiting: str = ""

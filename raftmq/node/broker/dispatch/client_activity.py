@@ -41,6 +41,23 @@ class ConsumerState:
     prefetch: int = 0
     unacknowledged: int = 0
     oldest_s: float = 0.0
+    no_ack: bool = False
+    is_exclusive: bool = False
+    priority: int = 0
+
+
+@dataclass(slots=True)
+class ChannelState:
+    """The state of one channel of an AMQP connection. The API message ``Channel`` documents the fields."""
+
+    number: int
+    prefetch: int
+    confirms: bool
+    is_transactional: bool
+    unacknowledged: int
+    unconfirmed: int
+    uncommitted: int
+    consumers: list[ConsumerState]
 
 
 class Source(NamedTuple):
@@ -169,6 +186,10 @@ class ClientActivity:
     @property
     def has_sources(self) -> bool:
         return bool(self._sources)
+
+    def channels(self) -> Iterator[ChannelState]:
+        """Yield the connection's channels. Only AMQP has any."""
+        return iter(())
 
     def consumers(self) -> Iterator[ConsumerState]:
         """Yield one consumer for each combination of topic, consumer group or work queue, and worker, including idle

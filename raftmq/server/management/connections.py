@@ -1,0 +1,111 @@
+"""The AMQP connections, channels and consumers of the management API. Nodes that do not respond are omitted."""
+
+from __future__ import annotations
+
+import time
+
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.node.broker import rpc_methods
+from raftmq.node.broker.monitoring.paging import ROWS_MAX
+from raftmq.node.net.event_loop_fairness import in_turn
+from raftmq.server.management.cluster_view import ClusterView, Row, only
+from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnectionsRequest
+
+
+async def _connections(view: ClusterView) -> list[Connection]:
+    request = ListConnectionsRequest(protocol="amqp", limit=ROWS_MAX, sort_by="id", include_channels=True)
+    found: dict[str, Connection] = {}
+    while True:
+        response = await view.client.call(rpc_methods.LIST_CONNECTIONS, request)
+        found |= {connection.id: connection for connection in response.connections}
+        request.skip += ROWS_MAX
+        if request.skip >= response.total:
+            return [one for one in found.values() if VirtualHost(one.vhost).prefix in view.vhosts]
+
+
+async def _channels(view: ClusterView) -> list[tuple[Row, Channel]]:
+    """Return each channel together with the row of its connection."""
+    rows = [(_connection_row(view, one), one.channels) async for one in in_turn(await _connections(view))]
+    return [(row, channel) for row, channels in rows for channel in channels]
+
+
+async def connection_rows(view: ClusterView) -> list[Row]:
+    return [_connection_row(view, connection) async for connection in in_turn(await _connections(view))]
+
+
+def _connection_row(view: ClusterView, connection: Connection) -> Row:
+    host, _, port = connection.address.rpartition(":")
+    node = view.node_name(connection.node_id)
+    return {
+        "name": f"{connection.address} -> {node}",
+        "vhost": VirtualHost(connection.vhost).name,
+        "user": connection.user,
+        "node": node,
+        "state": "running",
+        "type": "network",
+        "protocol": "AMQP 0-9-1",
+        "channels": len(connection.channels),
+        "peer_host": host.strip("[]"),
+        "peer_port": int(port) if port.isdecimal() else 0,
+        "connected_at": int(time.time() * 1000) - connection.connected_for.ToMilliseconds(),
+        "user_provided_name": connection.client_name,
+        "client_properties": {"connection_name": connection.client_name},
+    }
+
+
+async def channel_rows(view: ClusterView, connection_name: str = "") -> list[Row]:
+    """Return all channels, or those of one connection."""
+    channels = in_turn(await _channels(view))
+    return [_channel_row(row, channel) async for row, channel in channels if connection_name in ("", row["name"])]
+
+
+async def get_channel(view: ClusterView, name: str) -> Row:
+    found = [
+        _channel_row(row, channel)
+        | {"consumer_details": [_consumer_row(row, channel, one) for one in channel.consumers]}
+        for row, channel in await _channels(view)
+        if _channel_name(row, channel) == name
+    ]
+    return only(found, "channel")
+
+
+def _channel_name(connection: Row, channel: Channel) -> str:
+    return f"{connection['name']} ({channel.number})"
+
+
+def _channel_row(connection: Row, channel: Channel) -> Row:
+    return {
+        "name": _channel_name(connection, channel),
+        "number": channel.number,
+        **{key: connection[key] for key in ("vhost", "user", "node", "state")},
+        "connection_details": {key: connection[key] for key in ("name", "peer_host", "peer_port")},
+        "confirm": channel.confirms,
+        "transactional": channel.is_transactional,
+        "prefetch_count": channel.prefetch,
+        "consumer_count": len(channel.consumers),
+        "messages_unacknowledged": channel.unacknowledged,
+        "messages_unconfirmed": channel.unconfirmed,
+        "messages_uncommitted": channel.uncommitted,
+    }
+
+
+async def consumer_rows(view: ClusterView) -> list[Row]:
+    channels = in_turn(await _channels(view))
+    return [_consumer_row(row, channel, one) async for row, channel in channels for one in channel.consumers]
+
+
+def _consumer_row(connection: Row, channel: Channel, consumer: Consumer) -> Row:
+    return {
+        "consumer_tag": consumer.name,
+        "queue": {"name": consumer.queue_name, "vhost": connection["vhost"]},
+        "channel_details": {
+            "name": _channel_name(connection, channel),
+            "number": channel.number,
+            "connection_name": connection["name"],
+            **{key: connection[key] for key in ("user", "node", "peer_host", "peer_port")},
+        },
+        "ack_required": not consumer.no_ack,
+        "exclusive": consumer.is_exclusive,
+        "prefetch_count": consumer.prefetch,
+        "arguments": {"x-priority": consumer.priority} if consumer.priority else {},
+    }

@@ -1,0 +1,30 @@
+"""ACL rules as RabbitMQ's permission patterns."""
+
+from __future__ import annotations
+
+import re
+
+from raftmq.common.auth.acl_rules import Operation, Resource, Rule
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.server.management.users import permission_patterns
+
+READ, WRITE = int(Operation.READ), int(Operation.WRITE)
+RULES = [
+    Rule("ann", Resource.TOPIC, "live~app.*", READ),
+    Rule("ann", Resource.TOPIC, "live~app.secret", deny=READ),
+    Rule("ann", Resource.TOPIC, "live~*", WRITE),
+    Rule("ann", Resource.EXCHANGE, "live~shop", WRITE),
+    Rule("ann", Resource.TOPIC, "orders", READ),
+    Rule("ann", Resource.GROUP, "*", READ),
+]
+
+
+def test_patterns_match_what_the_rules_of_their_virtual_host_allow() -> None:
+    names = ["app.a", "appxa", "app.secret", "app.secrets", "amq.default", "shop", "shops", "orders"]
+
+    def allowed(vhost: str) -> dict[str, list[str]]:
+        patterns = permission_patterns(RULES, VirtualHost(vhost))
+        return {verb: [name for name in names if re.search(text, name)] for verb, text in patterns.items() if text}
+
+    assert allowed("live") == {"read": ["app.a", "app.secrets"], "write": ["amq.default", "shop"]}
+    assert (allowed("/"), allowed("other")) == ({"read": ["orders"]}, {})
