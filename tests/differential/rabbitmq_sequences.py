@@ -50,7 +50,8 @@ def _is_limited(arguments: dict[str, Any]) -> bool:
 
 
 def _drops_head(arguments: dict[str, Any]) -> bool:
-    return _is_limited(arguments) and arguments.get("x-overflow", "drop-head") == "drop-head"
+    is_quorum = arguments.get("x-queue-type") == "quorum"  # It is never given "reject-publish".
+    return _is_limited(arguments) and (is_quorum or arguments.get("x-overflow", "drop-head") == "drop-head")
 
 
 class Generator:
@@ -128,6 +129,9 @@ class Generator:
             self._reopen: 2,
             self._mistake: 3,
         }
+        for operation in self._priorities():
+            yield operation
+            self._note(operation, reference.view)
         for _ in range(STEPS):
             operation = None
             while operation is None:
@@ -184,6 +188,8 @@ class Generator:
             if name != self._dead and kind != "quorum":
                 policies = ("drop-head", "reject-publish", "reject-publish-dlx")
                 arguments["x-overflow"] = rng.choice(policies)
+            elif name != self._dead and self._chance(0.5):
+                arguments["x-overflow"] = "reject-publish-dlx"
         if kind == "durable" and _drops_head(arguments):  # Documented: it drops its oldest message, of any priority.
             arguments.pop("x-max-priority", None)
         if name == self._a and self._chance(0.7):
@@ -261,7 +267,7 @@ class Generator:
         headers = self._headers() | {name: [rng.choice(keys)] for name in ("CC", "BCC") if self._chance(0.07)}
         choices = {
             "headers": headers,
-            # Documented: a quorum queue has priorities only if it is declared with them.
+            # Documented: a quorum queue counts its turns differently, so only ``_priorities`` sends it high ones.
             "priority": rng.choice((0, 1, 2, 4) if any(map(self._is_quorum, self.queues)) else (0, 1, 2, 9, 10, 200)),
             "delivery_mode": rng.choice((1, 2)),
             "content_type": "text/plain",
@@ -293,6 +299,22 @@ class Generator:
         keys = KEYS if exchange else (self._a, self._a, self._a, self._b, self._b, self._missing)
         bodies = [self._body() for _ in range(1 if self._has_cycle() else rng.choice((1, 1, 2, 5)))]
         return Publish(exchange, rng.choice(keys), bodies, self._chance(0.4), self._properties(keys))
+
+    def _priorities(self) -> Iterator[Operation]:
+        """Fill each new quorum queue with messages of both priorities, and empty it.
+
+        Documented: the brokers count the turns of normal messages differently. They agree while each turn of a new
+        queue finds a normal message at its head.
+        """
+        rng = self._rng
+        for queue in filter(self._is_quorum, self.queues):
+            if _is_limited(self._arguments(queue)) or self.expires_soon(queue) or self._is_single(queue):
+                continue
+            priorities = [*rng.choices((0, 1, 4), k=2), *rng.choices((0, 4, 5, 9, 200), k=5)]
+            for priority in priorities:
+                yield Publish("", queue, [self._body()], False, {"priority": priority})
+            for _ in priorities:
+                yield Call(Basic.Get(queue=queue, no_ack=True))
 
     def _republish(self) -> Operation | None:
         """Publish a received message again with all its properties, as a program that retries does."""

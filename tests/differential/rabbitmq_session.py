@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from pamqp.commands import Basic, Channel, Queue
+from pamqp.commands import Basic, Channel, Exchange, Queue
 from pamqp.frame import marshal
 
 from tests.protocols.amqp.client import Client, Closed, Message
@@ -53,7 +53,27 @@ class Reopen:
     connection: bool
 
 
-Operation = Call | Publish | Settle | Reopen
+@dataclass(frozen=True)
+class DeclareDelayed:
+    """A delayed exchange. The reference gets an ordinary exchange of the same `kind`."""
+
+    name: str
+    kind: str
+
+
+@dataclass(frozen=True)
+class Delayed:
+    """A message with ``x-delay``, and the calls made while it waits. The reference gets the message after them."""
+
+    publish: Publish
+    meanwhile: Sequence[Call]
+
+
+class TooSlow(Exception):
+    """A delayed message was due before the calls that should precede that had returned."""
+
+
+Operation = Call | Publish | Settle | Reopen | DeclareDelayed | Delayed
 
 
 @dataclass
@@ -130,7 +150,8 @@ class _Counted:
 class Session:
     """A client that performs operations on one channel, and watches `queues`."""
 
-    def __init__(self, address: Address, queues: Sequence[str], *, confirms: bool) -> None:
+    def __init__(self, address: Address, queues: Sequence[str], *, confirms: bool, is_reference: bool) -> None:
+        self._is_reference = is_reference
         self._address = address
         self._queues = queues
         self._confirms = confirms
@@ -189,7 +210,24 @@ class Session:
                 self._collect()
                 self.tags.clear()
                 await (self._reconnect() if connection else client.open_channel())
+            case DeclareDelayed(name, kind) if self._is_reference:
+                await client.call(Exchange.Declare(exchange=name, exchange_type=kind))
+            case DeclareDelayed(name, kind):
+                await client.exchange(name, "x-delayed-message", arguments={"x-delayed-type": kind})
+            case Delayed(publish, meanwhile):
+                return await self._delayed(publish, meanwhile)
         return None
+
+    async def _delayed(self, publish: Publish, meanwhile: Sequence[Call]) -> list[Any]:
+        if self._is_reference:
+            return [*[await self._perform(call) for call in meanwhile], await self._perform(publish)]
+        now = asyncio.get_running_loop().time
+        due_s = now() + publish.properties["headers"]["x-delay"] / 1000
+        confirms = await self._perform(publish)
+        replies = [await self._perform(call) for call in meanwhile]
+        if now() >= due_s:
+            raise TooSlow
+        return [*replies, confirms]
 
     async def _round_trip(self) -> None:
         await self._client.call(Channel.Flow(active=True))

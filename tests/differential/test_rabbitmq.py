@@ -12,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from difflib import unified_diff
+from functools import partial
 from pprint import pformat
 from traceback import format_exception
 
@@ -27,8 +28,9 @@ from raftmq.config import ClusterConfig
 from raftmq.errors import NotFound
 from raftmq.protocols.amqp.declarations import GROUP, own_name
 from raftmq.testing.history import cluster_launcher
+from tests.differential.rabbitmq_delays import DelayGenerator
 from tests.differential.rabbitmq_sequences import Generator
-from tests.differential.rabbitmq_session import Address, Call, Operation, Session, View
+from tests.differential.rabbitmq_session import Address, Call, Operation, Session, TooSlow, View
 from tests.integration.clusters import end, free_ports
 
 RABBITMQ = os.environ.get("RAFTMQ_TEST_RABBITMQ", "")
@@ -38,6 +40,8 @@ SEEDS = [
     for seed in range(int(first), int(last or first) + 1)
 ]
 SEEDS_PER_TEST = 50
+DELAY_SEEDS = SEEDS[:40]
+DELAY_MS = 1_000
 CONCURRENCY = 8
 AGREE_S = 10
 """The time in which both brokers must reach the same state after an operation."""
@@ -67,12 +71,22 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalC
 class Comparison:
     """Runs one sequence against both brokers in lockstep."""
 
-    def __init__(self, seed: int, rabbitmq: Address, ours: Address, client: raftmq.Client) -> None:
+    def __init__(
+        self,
+        rabbitmq: Address,
+        ours: Address,
+        client: raftmq.Client,
+        seed: int,
+        generator: Callable[[int, str], Generator | DelayGenerator],
+    ) -> None:
         self._seed = seed
         self._prefix = f"diff-{secrets.token_hex(4)}"
-        self._generator = Generator(seed, self._prefix)
+        self._generator = generator(seed, self._prefix)
         self._sessions = [
-            Session(address, self._generator.queues, confirms=self._generator.confirms) for address in (rabbitmq, ours)
+            Session(
+                address, self._generator.queues, confirms=self._generator.confirms, is_reference=address is rabbitmq
+            )
+            for address in (rabbitmq, ours)
         ]
         self._client = client
         self._steps: list[str] = []
@@ -137,17 +151,34 @@ class Comparison:
         return True
 
 
-@pytest.mark.parametrize("first", range(0, len(SEEDS), SEEDS_PER_TEST))
-async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> None:
+async def expect_agreement(
+    node: LocalCluster, seeds: list[int], compare: Callable[[Callable[..., Comparison]], Awaitable[str | None]]
+) -> None:
     host, _, port = RABBITMQ.rpartition(":")
     addresses = (host, int(port)), (cluster_launcher.HOST, node.config.nodes[0].amqp_port)
     slots = asyncio.Semaphore(CONCURRENCY)
 
     async def difference(seed: int) -> str | None:
         async with slots:
-            return await Comparison(seed, *addresses, client).difference()
+            return await compare(partial(Comparison, *addresses, client, seed))
 
     async with raftmq.connect(node.bootstrap) as client:
-        found = await asyncio.gather(*map(difference, SEEDS[first : first + SEEDS_PER_TEST]), return_exceptions=True)
+        found = await asyncio.gather(*map(difference, seeds), return_exceptions=True)
     if differences := [one if isinstance(one, str) else "".join(format_exception(one)) for one in found if one]:
         pytest.fail("\n\n".join(differences), pytrace=False)
+
+
+@pytest.mark.parametrize("first", range(0, len(SEEDS), SEEDS_PER_TEST))
+async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> None:
+    seeds = SEEDS[first : first + SEEDS_PER_TEST]
+    await expect_agreement(node, seeds, lambda comparison: comparison(Generator).difference())
+
+
+async def test_delayed_messages_follow_the_bindings_when_they_are_due(node: LocalCluster) -> None:
+    async def compare(comparison: Callable[..., Comparison], delay_ms: int = DELAY_MS) -> str | None:
+        try:
+            return await comparison(partial(DelayGenerator, delay_ms=delay_ms)).difference()
+        except TooSlow:
+            return await compare(comparison, 2 * delay_ms)
+
+    await expect_agreement(node, DELAY_SEEDS, compare)
