@@ -325,3 +325,20 @@ async def test_queues_come_back_whole_from_a_backup(cluster: LocalCluster, comma
             assert (held.body, held.method.redelivered, await client.get("orders")) == (b"held", True, None)
     finally:
         await clusters.end(restored)
+
+
+async def test_an_import_sets_a_default_queue_type_but_never_changes_one(
+    cluster: LocalCluster, command: Command
+) -> None:
+    async def has_type(wanted: str) -> bool:
+        async with raftmq.connect(cluster.bootstrap) as client:
+            vhosts = await client.admin.list_virtual_hosts()
+        return any((vhost.name, vhost.default_queue_type) == ("typed", wanted) for vhost in vhosts)
+
+    export = {"vhosts": [{"name": "typed", "metadata": {"default_queue_type": "quorum"}}]}
+    assert (await imported(command, export))["left_out"] == []
+    await until(lambda: has_type("quorum"))
+    assert (await command("vhost", "alter", "typed", "--default-queue-type", "classic")).code == OK
+    await until(lambda: has_type("classic"))
+    assert [one["what"] for one in (await imported(command, export))["left_out"]] == ["default queue types"]
+    assert await has_type("classic")

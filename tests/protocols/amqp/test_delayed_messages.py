@@ -8,6 +8,8 @@ from collections.abc import Iterator
 import pytest
 from pamqp.commands import Basic, Exchange, Queue
 
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from raftmq.protocols.amqp import delayed_messages
 from tests.protocols.amqp.client import Client
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
@@ -49,6 +51,25 @@ def test_a_message_follows_the_bindings_of_the_moment_when_it_is_due(cluster: Fr
             )
             found = [await service.drain(queue) for queue in ("unbound", "restarted", "new")]
             assert found == [[], [b"1", b"2"], [b"2"]]
+
+    cluster.run(scenario())
+
+
+def test_a_message_waits_in_its_queue_while_older_nodes_may_run(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delayed_messages, "LATE_ROUTING", CLUSTER_VERSION + 1)
+
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await delayed_exchange(amqp, "upgrading")
+            await amqp.declare("early")
+            await amqp.bind("early", "upgrading")
+            await amqp.publish("", b"job", exchange="upgrading", headers=DELAY)
+            await amqp.call(Exchange.Delete(exchange="upgrading"))
+            assert await amqp.drain("early") == []
+            await asyncio.sleep(DUE_S)
+            assert await amqp.drain("early") == [b"job"]
 
     cluster.run(scenario())
 
