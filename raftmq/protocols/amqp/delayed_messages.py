@@ -22,6 +22,7 @@ from typing import NamedTuple
 import structlog
 
 from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.feature_gates import LATE_ROUTING
 from raftmq.core.records.headers import DEATH_VALID_IN
@@ -78,8 +79,8 @@ class DelayedMessages:
         self._context = context
         self._queues = queues
         self._routes = routes
-        self._waiting: dict[str, list[tuple[Envelope, bytes, Receipt, int]]] = {}
-        """The messages for each holding queue that is being created."""
+        self._waiting: dict[tuple[str, int | None], list[tuple[Envelope, bytes, Receipt, int]]] = {}
+        """The messages for each holding queue that is being created, by its name and its virtual host's incarnation."""
         self._routers: dict[str, _DueMessageRouter] = {}
 
     @property
@@ -91,26 +92,29 @@ class DelayedMessages:
         """Store a message until the delay that it asks for has passed. Its holding queue is created if necessary."""
         key = vhost.broker_name(DELAYED_MESSAGES)
         message = _Progress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
-        if key not in self._waiting and (topic := self._topic(key)) is not None:
+        place = key, incarnations.of_virtual_host(self._context.cluster.image, key)
+        if place not in self._waiting and (topic := self._topic(key)) is not None:
             topic.schedule(*message)
             return
         receipt.left += 1
-        if key not in self._waiting:
-            self._waiting[key] = []
-            self._context.spawn(self._create_and_hold(key))
-        self._waiting[key].append(message)
+        if place not in self._waiting:
+            self._waiting[place] = []
+            self._context.spawn(self._create_and_hold(*place))
+        self._waiting[place].append(message)
 
     def _topic(self, key: str) -> Topic | None:
         topic = self._queues.target(key)
         return topic if isinstance(topic, Topic) and from_label(topic.label) == HOLDING_QUEUE else None
 
-    async def _create_and_hold(self, key: str) -> None:
+    async def _create_and_hold(self, key: str, incarnation: int | None) -> None:
         topic, failure = None, None
         try:
             topic = await self._create(key)
         except RaftmqError as error:
             failure = error
-        for envelope, body, receipt, delay_ms in self._waiting.pop(key):
+        if incarnation != incarnations.of_virtual_host(self._context.cluster.image, key):
+            topic, failure = None, UnknownTopic("the virtual host was deleted")
+        for envelope, body, receipt, delay_ms in self._waiting.pop((key, incarnation)):
             if topic is not None:
                 topic.schedule(envelope, body, receipt, delay_ms)
             receipt.done(failure)

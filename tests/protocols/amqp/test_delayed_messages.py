@@ -135,6 +135,37 @@ def test_waiting_messages_escape_policies_and_end_with_their_virtual_host(cluste
     cluster.run(scenario())
 
 
+def test_a_message_that_waits_for_its_holding_queue_does_not_reach_the_next_tenant(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = delayed_messages.DelayedMessages._create
+
+    async def create_late(*arguments: object) -> object:
+        await asyncio.sleep(5)
+        return await create(*arguments)
+
+    monkeypatch.setattr(delayed_messages.DelayedMessages, "_create", create_late)
+
+    async def scenario() -> None:
+        async with cluster.grpc() as client:
+            await client.admin.create_virtual_host("brief")
+            async with cluster.amqp(1, "brief") as old:
+                await delayed_exchange(old, "later")
+                old.begin_publish("", b"old", "later", headers=DELAY)
+                await asyncio.sleep(1)
+            await client.admin.delete_virtual_host("brief", force=True)
+            await client.admin.create_virtual_host("brief")
+            async with cluster.amqp(1, "brief") as new:
+                await delayed_exchange(new, "later")
+                await new.declare("jobs")
+                await new.bind("jobs", "later")
+                await new.publish("", b"new", exchange="later", headers=DELAY)
+                await asyncio.sleep(DUE_S)
+                assert await new.drain("jobs") == [b"new"]
+
+    cluster.run(scenario())
+
+
 @pytest.mark.parametrize("failing", NODES)
 def test_a_message_arrives_although_a_node_fails(failing: int) -> None:
     survivor = failing % len(NODES) + 1
