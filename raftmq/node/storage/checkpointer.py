@@ -59,9 +59,10 @@ class Checkpointer:
     ) -> None:
         self._store, self._database, self._pending = store, store.database, store.pending
         self._may_use_segments, self._spare_bytes, self._failed = may_use_segments, spare_bytes, failed
+        self._tails = store.database.tail_sizes
         self.mover = Mover(store)
         self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
-        self._pending.checkpoint_at = self._interval
+        self._tails.checkpoint_at = self._interval
         self._flushed_at = 0
         self._working = threading.Lock()
         self._stopping = threading.Event()
@@ -79,7 +80,7 @@ class Checkpointer:
     def stop(self) -> None:
         """Stop after the current step, and wait for that. This is idempotent."""
         self._stopping.set()
-        self._store.checkpoint_due.set()
+        self._tails.checkpoint_due.set()
         self._thread.join()
 
     def give_back(self) -> None:
@@ -110,8 +111,8 @@ class Checkpointer:
             while not self._stopping.is_set():
                 self.work()
                 self._measure()
-                self._store.checkpoint_due.wait(CHECK_EVERY_S)
-                self._store.checkpoint_due.clear()
+                self._tails.checkpoint_due.wait(CHECK_EVERY_S)
+                self._tails.checkpoint_due.clear()
         except Exception as error:  # noqa: BLE001  after any error, the state of the disk is unknown
             self._failed(error)
 
@@ -124,7 +125,7 @@ class Checkpointer:
                 if not self._database.has_segments and self._may_use_segments():
                     self.mover.enable()
                     self._is_due = True
-                if self._is_due or self._pending.written_bytes >= self._pending.checkpoint_at:
+                if self._is_due or self._tails.written_bytes >= self._tails.checkpoint_at:
                     self._checkpoint()
             with self._postponing():
                 if self._pending.has_removed and time.monotonic() >= self._reclaim_at and not self._stopping.is_set():
@@ -142,22 +143,21 @@ class Checkpointer:
             self._problem = problem
 
     def _checkpoint(self) -> None:
-        pending = self._pending
-        self._is_due, pending.checkpoint_at = True, math.inf  # If it is postponed, the timer retries it.
+        self._is_due, self._tails.checkpoint_at = True, math.inf  # If it is postponed, the timer retries it.
         if self._database.has_segments:
             for _ in range(PASSES_MAX):
                 if self._move_tails() < LITTLE_BYTES:
                     break
-            if pending.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
-                self._flushed_at = pending.written_bytes
+            if self._tails.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
+                self._flushed_at = self._tails.written_bytes
                 self._database.flush([Family.PAYLOAD])
-        self._is_due, self._problem, pending.checkpoint_at = False, "", pending.written_bytes + self._interval
+        self._is_due, self._problem, self._tails.checkpoint_at = False, "", self._tails.written_bytes + self._interval
 
     def _move_tails(self) -> int:
         """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
-        mover, pending = self.mover, self._pending
+        mover = self.mover
         moved_before = reclaimed = mover.moved_bytes
-        written_before, began = pending.written_bytes, time.monotonic()
+        written_before, began = self._tails.written_bytes, time.monotonic()
         for step in mover.move_tails():
             if self._stopping.is_set():
                 break
@@ -167,7 +167,7 @@ class Checkpointer:
                 continue
             self._remove_garbage()
             # Far more than has arrived lately is being moved: this is a migration, and it takes half of the time.
-            if mover.moved_bytes - moved_before > 2 * (pending.written_bytes - written_before + self._interval):
+            if mover.moved_bytes - moved_before > 2 * (self._tails.written_bytes - written_before + self._interval):
                 self._stopping.wait(min(time.monotonic() - began, CHECK_EVERY_S))
                 step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS)
                 if mover.moved_bytes - reclaimed >= min(step_bytes, self._spare_bytes()):

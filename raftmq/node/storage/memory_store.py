@@ -44,6 +44,7 @@ from raftmq.node.storage.keys import node_key
 from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
 from raftmq.node.storage.row_codec import DiskIdentity
 from raftmq.node.storage.segments.memory_files import MemoryFiles
+from raftmq.node.storage.segments.tail_sizes import TailSizes
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 
 
@@ -237,6 +238,7 @@ class MemoryStore:
         self._failure: str | None = None
         self._stall_next = self._fail_write_next = self._fail_sync_next = False
         self._flip: int | None = None
+        self.tail_sizes = TailSizes()
         self.corrupted = 0
         """Number of this process's reads that returned corrupted data."""
         self._pending: MarkerRecord | None = None
@@ -499,6 +501,7 @@ class MemoryStore:
                     self._groups = max(self._groups, row.group + 1)
                 case PutEntries(generation, entries) if entries:
                     self._term = max(self._term, entries[-1].term)
+                    self.tail_sizes.appended(generation, sum(len(each.row) + len(each.payload) for each in entries))
                     if self._disk.damaged:  # the damage was to earlier entries at these indexes
                         self._disk.damaged.difference_update((generation, entry.index) for entry in entries)
         if self._fail_write_next:

@@ -29,6 +29,7 @@ from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
 from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
 from raftmq.node.storage.row_codec import decode_identity, encode_identity
+from raftmq.node.storage.segments.tail_sizes import TailSizes
 from raftmq.node.storage.startup_verification import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 from raftmq.node.storage.write_batch import BatchBuilder, Tails
@@ -64,6 +65,7 @@ class RocksStore(StoredLogs):
             row.group: row.generation for row in read_replicas(opened.database)
         }
         self._dropped: deque[Generation] = deque()
+        self.tail_sizes = TailSizes()
         self.has_segments = opened.disk.has_segments
         self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
         self.suspect_reason = opened.suspect_reason
@@ -109,6 +111,8 @@ class RocksStore(StoredLogs):
             else:
                 self._generations[group] = generation
         self._dropped += builder.dropped
+        for generation, size in builder.appended.items():
+            self.tail_sizes.appended(generation, size)
         if builder.term > self._term:
             self._term = builder.term
         if builder.groups > self._groups:

@@ -132,6 +132,8 @@ class BatchBuilder:
         """The ends of the logs after this batch, or None for a dropped log."""
         self.generations: dict[GroupId, Generation | None] = {}
         """The generations in the replica rows after this batch, or None for a deleted row."""
+        self.appended: dict[Generation, int] = {}
+        """The size of the entries that this batch appends to each log."""
         self.dropped: list[Generation] = []
         self.term = Term(0)
         self.groups = 0
@@ -234,13 +236,14 @@ class BatchBuilder:
         return Tail(op.index, bucket)
 
     def _append(self, generation: Generation, entries: Sequence[LogEntry], tail: Tail) -> Tail:
-        put, bucket = self.batch.put, tail.bucket
+        put, bucket, size = self.batch.put, tail.bucket, 0
         index = entries[0].index if tail.next_index is None else tail.next_index
         for entry in entries:
             assert entry.index == index, f"entry {entry.index} cannot follow entry {index - 1}"
             key = pair_key(generation, index)
             index = LogIndex(index + 1)
             put(Family.LOG, key, entry.row)
+            size += len(entry.row) + len(entry.payload)
             if entry.kind is not EntryKind.DATA:
                 assert not entry.payload, f"entry {entry.index} is no data and has a payload"
                 continue
@@ -252,4 +255,5 @@ class BatchBuilder:
                 put(Family.TIMES, pair_key(generation, bucket), number_value(entry.base_offset))
         if entry.term > self.term:
             self.term = entry.term
+        self.appended[generation] = size
         return Tail(index, bucket)

@@ -65,7 +65,7 @@ class Mover:
     def __init__(self, store: SegmentedStore) -> None:
         self._store = store
         self._database, self._files, self._sizes = store.database, store.files, store.sizes
-        self._pending = store.pending
+        self._pending, self._tail_bytes = store.pending, store.database.tail_sizes.of
         self._numbers = count(store.identity.boot_count << 32)
         self.moved_bytes = 0
         """The size of all entries that this process has moved."""
@@ -91,7 +91,7 @@ class Mover:
         if not self._database.has_segments:
             return
         with self._store.write_lock:
-            due = [log for log, size in self._pending.tail_bytes.items() if size >= self._sizes.move_bytes_min]
+            due = [log for log, size in self._tail_bytes.items() if size >= self._sizes.move_bytes_min]
         queue = sorted((self._moved_until_ms(generation), generation) for generation in due)
         while queue:
             _, generation = heapq.heappop(queue)
@@ -106,7 +106,7 @@ class Mover:
         """Move the oldest entries of one tail. Return whether more of them are left."""
         assert self._database.has_segments
         with self._store.write_lock:
-            known_bytes = self._pending.tail_bytes.pop(generation, 0)
+            known_bytes = self._tail_bytes.pop(generation, 0)
         left_bytes = max(known_bytes, self._sizes.move_bytes_min)
         try:
             if (found := self._read(generation)) is None:
@@ -132,7 +132,7 @@ class Mover:
         with self._store.write_lock:
             self._pending.moving = None
             if size:
-                self._pending.tail_bytes[generation] = self._pending.tail_bytes.get(generation, 0) + size
+                self._tail_bytes[generation] = self._tail_bytes.get(generation, 0) + size
 
     def _read(self, generation: Generation) -> tuple[list[LogEntry], Segment | None, list[Block], bool] | None:
         """Return the entries to move, the segment that they extend with its blocks, and whether a limit ended the read.

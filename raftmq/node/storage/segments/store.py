@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -12,7 +11,6 @@ from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import (
     DropReplica,
-    PutEntries,
     PutNode,
     ReplicaRow,
     StorageError,
@@ -28,12 +26,15 @@ from raftmq.node.storage.segments.catalog import Change, Segments, delete_row, f
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.logs import SegmentedLogs, TailReader
 from raftmq.node.storage.segments.sizes import SegmentSizes
+from raftmq.node.storage.segments.tail_sizes import TailSizes
 
 _REMOVALS = frozenset({TrimBefore, TruncateFrom, DropReplica})
 
 
 class TailStore(Store, TailReader, Protocol):
     """The database: a store with a write-ahead log, which holds the tails of the logs and everything else."""
+
+    tail_sizes: TailSizes
 
     @property
     def has_segments(self) -> bool: ...
@@ -56,12 +57,6 @@ class TailStore(Store, TailReader, Protocol):
 class Pending:
     """What the writes have left for the mover to do. It is guarded by the store's `write_lock`."""
 
-    tail_bytes: dict[Generation, int] = field(default_factory=dict)
-    """The bytes appended to each log since it was last moved. Some may have been removed since."""
-    written_bytes: int = 0
-    """The size of all entries that this process has written."""
-    checkpoint_at: float = math.inf
-    """The value of `written_bytes` at which the store sets its event `checkpoint_due`."""
     starts: dict[Generation, LogIndex] = field(default_factory=dict)
     """Where the last trim of each log ended. A search for its oldest entry starts there."""
     moving: tuple[Generation, LogIndex] | None = None
@@ -83,7 +78,6 @@ class SegmentedStore(SegmentedLogs):
         self.database = database
         self.files = files
         self.pending = Pending()
-        self.checkpoint_due = threading.Event()
         self.write_lock = threading.Lock()
         """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""
 
@@ -93,14 +87,6 @@ class SegmentedStore(SegmentedLogs):
                 self.database.write(ops)
             else:
                 self._write_with_removals(ops)
-            pending = self.pending
-            for op in ops:
-                if type(op) is PutEntries:
-                    size = sum([entry.size for entry in op.entries])
-                    pending.tail_bytes[op.generation] = pending.tail_bytes.get(op.generation, 0) + size
-                    pending.written_bytes += size
-            if pending.written_bytes >= pending.checkpoint_at:
-                self.checkpoint_due.set()
 
     def _write_with_removals(self, ops: Sequence[WriteOp]) -> None:
         """Write `ops` in one batch with the catalog's changes. Nothing in memory changes if the write stalls."""
@@ -126,7 +112,7 @@ class SegmentedStore(SegmentedLogs):
             case TruncateFrom(generation):
                 pass
             case DropReplica(_, generation):
-                for known in (pending.starts, pending.tail_bytes, self.catalog.logs):
+                for known in (pending.starts, self.database.tail_sizes.of, self.catalog.logs):
                     known.pop(generation, None)
             case _:
                 return
