@@ -14,7 +14,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import structlog
 
@@ -63,13 +63,14 @@ class Checkpointer:
         self.mover = Mover(store)
         self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
         self._tails.checkpoint_at = self._interval
-        self._flushed_at = 0
+        self._flushed_at = self._reclaimed_at = 0
+        """The bytes that had been written at the last flush, and moved at the last compaction."""
         self._working = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftmq-checkpoints", daemon=True)
         self._is_due = False
         """Whether a checkpoint is due regardless of how much was written."""
-        self._reclaim_at = 0.0
+        self._next_reclaim_s = 0.0
         self._problem = ""
         self.log_file_bytes = self.garbage_bytes = 0
         """The database's properties of these names, as last measured."""
@@ -128,7 +129,11 @@ class Checkpointer:
                 if self._is_due or self._tails.written_bytes >= self._tails.checkpoint_at:
                     self._checkpoint()
             with self._postponing():
-                if self._pending.has_removed and time.monotonic() >= self._reclaim_at and not self._stopping.is_set():
+                if (
+                    self._pending.has_removed
+                    and time.monotonic() >= self._next_reclaim_s
+                    and not self._stopping.is_set()
+                ):
                     self._reclaim()
 
     @contextmanager
@@ -156,32 +161,38 @@ class Checkpointer:
     def _move_tails(self) -> int:
         """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
         mover = self.mover
-        moved_before = reclaimed = mover.moved_bytes
+        moved_before = self._reclaimed_at = mover.moved_bytes
         written_before, began = self._tails.written_bytes, time.monotonic()
-        for step in mover.move_tails():
-            if self._stopping.is_set():
-                break
-            if step is Step.READ and self._spare_bytes() < self._store.sizes.move_bytes_max:
-                raise StorageStalled("the disk is too full to move records to segment files")
-            if step is not Step.MOVED:
-                continue
-            self._remove_garbage()
-            # Far more than has arrived lately is being moved: this is a migration, and it takes half of the time.
-            if mover.moved_bytes - moved_before > 2 * (self._tails.written_bytes - written_before + self._interval):
-                self._stopping.wait(min(time.monotonic() - began, CHECK_EVERY_S))
-                step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS)
-                if mover.moved_bytes - reclaimed >= min(step_bytes, self._spare_bytes()):
-                    reclaimed = mover.moved_bytes
-                    self._reclaim()
-                    self._measure()
-                    _log.info("moving records to segment files", left_bytes=self.log_file_bytes)
-            began = time.monotonic()
+        with closing(mover.move_tails()) as steps:
+            for step in steps:
+                if self._stopping.is_set():
+                    break
+                if step is Step.READ and self._spare_bytes() < self._store.sizes.move_bytes_max:
+                    raise StorageStalled("the disk is too full to move records to segment files")
+                if step is Step.MOVED:
+                    self._remove_garbage()
+                    arrived = self._tails.written_bytes - written_before + self._interval
+                    if mover.moved_bytes - moved_before > 2 * arrived:
+                        self._pace_migration(time.monotonic() - began)
+                    began = time.monotonic()
         return mover.moved_bytes - moved_before
 
+    def _pace_migration(self, worked_s: float) -> None:
+        """Rest for as long as the last move of old entries took, and now and then return the space of their old
+        copies."""
+        self._stopping.wait(min(worked_s, CHECK_EVERY_S))
+        step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS)
+        if self.mover.moved_bytes - self._reclaimed_at >= min(step_bytes, self._spare_bytes()):
+            self._reclaimed_at = self.mover.moved_bytes
+            self._reclaim()
+            self._measure()
+            _log.info("moving records to segment files", left_bytes=self.log_file_bytes)
+
     def _remove_garbage(self) -> None:
-        for _ in self.mover.remove_garbage():
-            if self._stopping.is_set():
-                break
+        with closing(self.mover.remove_garbage()) as steps:
+            for _ in steps:
+                if self._stopping.is_set():
+                    break
 
     def _measure(self) -> None:
         self.log_file_bytes, self.garbage_bytes = self._database.log_file_bytes, self._database.garbage_bytes
@@ -193,7 +204,7 @@ class Checkpointer:
 
     def _reclaim(self) -> None:
         began = time.monotonic()
-        self._reclaim_at = began + RECLAIM_PAUSE_S
+        self._next_reclaim_s = began + RECLAIM_PAUSE_S
         with self._store.write_lock:
             self._pending.has_removed = False
         try:
@@ -204,4 +215,4 @@ class Checkpointer:
             self._pending.has_removed = True
             raise
         ended = time.monotonic()
-        self._reclaim_at = ended + max(RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR * (ended - began))
+        self._next_reclaim_s = ended + max(RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR * (ended - began))

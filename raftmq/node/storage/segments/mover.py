@@ -24,7 +24,7 @@ other migration.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from itertools import count
@@ -57,9 +57,9 @@ class Step(StrEnum):
 class Mover:
     """Does the file work of one store, on one thread at a time, beside its reads and writes.
 
-    The methods are generators that do nothing until they are iterated. They raise StorageStalled or StorageExhausted
-    if they should be tried again later, unless the database has failed too. They raise StorageError if the node must
-    stop.
+    The methods are generators that do nothing until they are iterated. Close one that is abandoned, because its
+    clean-up takes the write lock. They raise StorageStalled or StorageExhausted if they should be tried again later,
+    unless the database has failed too. They raise StorageError if the node must stop.
     """
 
     def __init__(self, store: SegmentedStore) -> None:
@@ -82,7 +82,7 @@ class Mover:
         for row in self._database.replicas():
             self._remember(row.generation, self._sizes.move_bytes_min)
 
-    def move_tails(self) -> Iterator[Step]:
+    def move_tails(self) -> Generator[Step, None, None]:
         """Move every tail that is long enough now.
 
         The log with the oldest entries goes first. Earlier releases mixed the records of all logs in files by their
@@ -222,7 +222,7 @@ class Mover:
         share = sum(segment.length for segment in earlier[-_RECENT_SEGMENTS:]) // _OF_THE_LOG
         return min(max(share, self._sizes.segment_bytes_min), self._sizes.segment_bytes_max)
 
-    def remove_garbage(self) -> Iterator[Step]:
+    def remove_garbage(self) -> Generator[Step, None, None]:
         """Remove the files that the catalog does not list."""
         pending = self._pending
         with self._store.write_lock:
