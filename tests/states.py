@@ -15,12 +15,15 @@ from typing import Any, TypeVar
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.partition.message_id_pages import IdPages
 from raftmq.core.partition.producer_state import BatchMetadata
+from raftmq.core.partition.queues.dead_letters import Parked
 from raftmq.core.partition.queues.delivery_index import Dispatch, Line, OffsetsByHash, Schedule
 from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.record_state import Column, HeldRecords, Parked, ProcessedKeys, Records
+from raftmq.core.partition.queues.record_state import Column, ProcessedKeys, Records
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.state_machine_factory import LogMachine
@@ -40,7 +43,6 @@ _CACHES: dict[type, set[str]] = {
     Leases: {"changed", "_workers", "_ends", "_due", "_settled"},
     Records: {"changed", "_columns"},
     ProcessedKeys: {"changed"},
-    HeldRecords: {"changed", "closed"},
     Dispatch: {"_lanes"},
     QueueGroup: {"_totals", "aging"},
 }
@@ -48,8 +50,10 @@ _CACHES: dict[type, set[str]] = {
 
 _VIEWS: dict[type, Callable[[Any], object]] = {
     OffsetSet: lambda offsets: {page: offsets.page(page) for page in offsets.pages()},
-    Column: lambda column: {number: page for number, page in column.pages.items() if any(page)},
+    Column: lambda column: {number: page for number in column.pages if (page := column.stored(number))},
     Parked: lambda parked: {offset: parked.get(offset) for offset in parked.offsets},
+    HeldRecords: lambda held: (held.offsets, held.bytes, held.paged_below, held._sizes, sorted(held.all_rows())),
+    IdPages: lambda pages: (pages.first, pages.end, pages._pages),
     Schedule: lambda schedule: schedule.late,
     OffsetsByHash: lambda lines: {
         **vars(lines),

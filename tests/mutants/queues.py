@@ -18,10 +18,10 @@ from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable
 from raftmq.core.partition.queues import command_handlers, state_codec
 from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
+from raftmq.core.partition.queues.dead_letters import Parked
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.record_state import Parked
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.node.broker.queues import dead_letters

@@ -60,7 +60,8 @@ VERSION_FEATURES = {
     11: "AMQP queues and exchanges, safe retries of Kafka transaction commits",
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
-    14: "records in segment files, default queue types, routing of delayed AMQP messages when they are due",
+    14: "records in segment files, compact storage of deduplication ids and dead letters, default queue types, routing "
+    "of delayed AMQP messages when they are due",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -107,6 +108,7 @@ DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups f
 PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
+PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

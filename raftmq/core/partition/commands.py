@@ -60,7 +60,9 @@ record ids. Allowed from ``features.DUE_TIMES`` on.
 """
 MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
-NEWEST_VERSION = DUE_VERSION
+PAGE_VERSION = 11
+"""The version of `PageCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
+NEWEST_VERSION = PAGE_VERSION
 
 
 @frozen
@@ -124,13 +126,24 @@ class FenceMirrorCommand:
     """
 
 
-PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | FenceMirrorCommand | QueueCommand
+@frozen
+class PageCommand:
+    """Makes the partition store its state in pages from this entry on, and converts a limited part of the existing
+    state. The leader repeats it for as long as ``PartitionMachine.needs_paging``.
+    """
+
+
+PartitionCommand = (
+    TickCommand | TrimCommand | WindowCommand | CompactCommand | FenceMirrorCommand | PageCommand | QueueCommand
+)
 
 
 def version_of(command: PartitionCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
+    if isinstance(command, PageCommand):
+        return PAGE_VERSION
     if not isinstance(command, QueueCommand):
         return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
     if any(map(_needs_due_version, command.ops)):
@@ -197,6 +210,8 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(fold=to_fields(command))
         case FenceMirrorCommand():
             message = storage_pb2.PartitionCommand(fence_mirror=storage_pb2.FenceMirrorCommand())
+        case PageCommand():
+            message = storage_pb2.PartitionCommand(page=storage_pb2.PageCommand())
         case QueueCommand():
             message = storage_pb2.PartitionCommand(queue=command_to_proto(command))
     return message.SerializeToString()
@@ -236,6 +251,8 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return checked_compact_command(from_message(CompactCommand, message.fold))
         case "fence_mirror":
             return FenceMirrorCommand()
+        case "page":
+            return PageCommand()
         case "queue":
             return command_from_proto(message.queue)
         case _:

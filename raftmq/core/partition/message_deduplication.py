@@ -23,16 +23,21 @@ A purge can make the partition forget the ids of the records before an offset, s
 offset is stored, and the entries leave the window as usual. The ids of whole batches are not affected. The offset only
 grows, and the leader uses its applied value, so an id that is new to the leader is also new to every replica that
 applies the batch. A batch that arrives while the purge is in flight is decided as if it had come first.
+
+In a partition with paged state, only the newest ids are objects with a row each. The others are in compact pages
+(``message_id_pages``). That changes no decision.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from itertools import chain, takewhile
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
 from raftmq.common.protobuf_conversion import from_message
+from raftmq.core.partition.message_id_pages import PAGE_IDS, IdPages
 from raftmq.core.partition.producer_state import (
     APPEND,
     Decision,
@@ -131,35 +136,55 @@ def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
     return known
 
 
-class MessageIdTable:
-    """The message ids that a partition remembers for deduplication, as of the last applied entry."""
+_UNPAGED_ID_BYTES = 450
 
-    def __init__(
-        self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = (), purged_below: int = 0
-    ) -> None:
+
+class MessageIdTable:
+    """The message ids that a partition remembers for deduplication, as of the last applied entry.
+
+    Ids leave the window in order of number. A page is dropped only when all its ids have left, so finding an id does
+    not mean that it counts.
+    """
+
+    def __init__(self, window: Window = DEFAULT_WINDOW, total: int = 0, purged_below: int = 0, floor: int = 0) -> None:
         self.window = window
         self.purged_below = purged_below
         """The ids of single records before this offset no longer count."""
         self.total = total
         """The number of ids ever remembered, which is also the number that the next one gets."""
-        self._order = deque(sorted(batches, key=lambda batch: batch.number))
-        """The batches in order of number, and so of log tick. A dict would be slow here, because it finds its first
-        item only after skipping all deleted ones.
+        self.floor = floor
+        """The ids in pages before this number have left an earlier window, and stay forgotten."""
+        self.pages = IdPages()
+        self._order: deque[NamedBatch] = deque()
+        """The batches that follow the pages, in order of number, and so of log tick. A dict would be slow here, because
+        it finds its first item only after skipping all deleted ones.
         """
-        self._batches = {batch.message_id: batch for batch in self._order}
+        self._batches: dict[str, NamedBatch] = {}
 
     def __len__(self) -> int:
-        return len(self._batches)
+        """Return the number of ids in memory, which may include up to a page of forgotten ones."""
+        return len(self._batches) + len(self.pages)
 
     def __iter__(self) -> Iterator[NamedBatch]:
-        """Iterate over the remembered batches, oldest first."""
+        """Iterate over the remembered batches that are not in a page, oldest first."""
         return iter(self._order)
 
+    @property
+    def memory_bytes(self) -> int:
+        return self.pages.memory_bytes + len(self._order) * _UNPAGED_ID_BYTES
+
+    @property
+    def can_fill_page(self) -> bool:
+        return bool(self._order) and self._order[0].number // PAGE_IDS < self.total // PAGE_IDS
+
     def get(self, message_id: str) -> NamedBatch | None:
-        """Return the deduplication entry for this message id. The caller must check whether it is still in the
+        """Return the newest deduplication entry for this message id. The caller must check whether it is still in the
         deduplication window.
         """
-        return self._batches.get(message_id)
+        known = self._batches.get(message_id)
+        if known is None and (found := self.pages.find(message_id)) is not None and found[0] >= self.floor:
+            return NamedBatch(found[0], message_id, *found[1])
+        return known
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
         """Return the earlier batch that `batch` duplicates by message id, or None if the deduplication window has none
@@ -174,7 +199,7 @@ class MessageIdTable:
         """Return the first batch with this message id, or None if there is none in the deduplication window at the time
         `log_tick`.
         """
-        known = self._batches.get(message_id)
+        known = self.get(message_id)
         return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
 
     def is_purged(self, batch: NamedBatch) -> bool:
@@ -199,14 +224,53 @@ class MessageIdTable:
         self.total += 1
         return named
 
+    def load(self, named: NamedBatch) -> None:
+        """Add the next stored id that is not in a page."""
+        self._batches[named.message_id] = named
+        self._order.append(named)
+
     def forget(self, log_tick: int) -> list[NamedBatch]:
-        """Remove and return the entries that have left the deduplication window by the time `log_tick`."""
+        """Remove the entries that have left the deduplication window by the time `log_tick`, and return those that were
+        not in a page.
+        """
+        if self.pages.end:
+            self.pages.forget(max(self.floor, self.total - self.window.count), log_tick - self.window.age_ms)
         gone: list[NamedBatch] = []
         while self._order and not self._counts(self._order[0], log_tick):
-            gone.append(batch := self._order.popleft())
-            if self._batches[batch.message_id] is batch:  # otherwise the id was purged, and is in use again
-                del self._batches[batch.message_id]
+            gone.append(self._pop())
         return gone
+
+    def has_expired(self, log_tick: int) -> bool:
+        """Return whether `forget` would free memory at the time `log_tick`."""
+        if self.pages:
+            return self.pages.first_after(log_tick - self.window.age_ms) // PAGE_IDS > self.pages.first // PAGE_IDS
+        return bool(self._order) and not self._counts(self._order[0], log_tick)
+
+    def set_window(self, window: Window, log_tick: int) -> None:
+        """Change the window, after a call of `forget` with the same time."""
+        if self.pages:
+            self.floor = max(
+                self.floor, self.total - self.window.count, self.pages.first_after(log_tick - self.window.age_ms)
+            )
+        self.window = window
+
+    def fill_pages(self, most: int) -> list[NamedBatch]:
+        """Move the oldest ids into at most `most` new pages, and return them."""
+        moved: list[NamedBatch] = []
+        for _ in range(most):
+            if not self.can_fill_page:
+                break
+            first = self._order[0].number
+            page = [self._pop() for _ in range(PAGE_IDS - first % PAGE_IDS)]
+            self.pages.append(page)
+            moved += page
+        return moved
+
+    def _pop(self) -> NamedBatch:
+        batch = self._order.popleft()
+        if self._batches[batch.message_id] is batch:  # otherwise the id was purged, and is in use again
+            del self._batches[batch.message_id]
+        return batch
 
     def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
         window = self.window
@@ -273,7 +337,10 @@ class MessageIdOverlay:
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
-        for batch in (*self._table, *self._batches.values()):
+        table, before = self._table, self.window
+        self._floor = max(self._floor, self._total - before.count, table.pages.first_after(log_tick - before.age_ms))
+        unpaged = takewhile(lambda batch: not self._counts(batch, log_tick), table)
+        for batch in chain(unpaged, self._batches.values()):
             if not self._counts(batch, log_tick):
                 self._floor = max(self._floor, batch.number + 1)
         self._window = window

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Protocol
 
 from raftmq.common.frozen_dataclass import frozen
@@ -44,6 +45,12 @@ EXPIRY_MS = 24 * 60 * 60 * 1000
 """A producer is forgotten after this much log time without a batch. It must exceed every client's delivery timeout, so
 that a batch that is still being retried finds its original.
 """
+
+EXPIRED_MAX = 1_024
+"""In a partition with paged state, an entry stops removing expired producers at this number, after those with the same
+log tick. The rest counts as expired meanwhile. Never change it: all replicas must stop at the same producer.
+"""
+_PRODUCER_BYTES, _BATCH_BYTES = 300, 350
 
 
 class SentBatch(Protocol):
@@ -352,8 +359,8 @@ class ProducerTable:
     """The applied state of a partition's idempotent producers. Each expires `expiry_ms` after its last batch, measured
     on the monotonic clock that log entries carry.
 
-    The number of producers is not capped, because forgetting one early could store its retry twice. A caller can use
-    ``len`` to reject new producers before there are too many.
+    The number of producers is not capped, because forgetting one early could store its retry twice. Instead, a leader
+    at its memory limit rejects new producers.
     """
 
     def __init__(self, expiry_ms: int = EXPIRY_MS, rows: Iterable[tuple[ProducerId, ProducerState]] = ()) -> None:
@@ -361,6 +368,26 @@ class ProducerTable:
         self.expiry_ms = expiry_ms
         # Invariant: in order of last use, which is the order of expiry, since log ticks never fall.
         self._states = dict(sorted(rows, key=lambda row: (row[1].log_tick, row[0])))
+        self._loaded: list[tuple[int, ProducerId, ProducerState]] = []
+        """A heap of the producers that are being loaded, by log tick."""
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate, which takes the least recently used producer as typical."""
+        oldest = next(iter(self._states.values()), None)
+        return 0 if oldest is None else len(self._states) * (_PRODUCER_BYTES + _BATCH_BYTES * len(oldest.batches))
+
+    def load(self, producer_id: ProducerId, state: ProducerState) -> None:
+        """Restore a stored producer. Exhaust `finish_loading` after the last."""
+        heappush(self._loaded, (state.log_tick, producer_id, state))
+
+    def finish_loading(self) -> Iterator[None]:
+        """Put the loaded producers in order of expiry, yielding after each slice of work."""
+        while self._loaded:
+            for _ in range(min(len(self._loaded), 256)):
+                _, producer_id, state = heappop(self._loaded)
+                self._states[producer_id] = state
+            yield
 
     def __len__(self) -> int:
         return len(self._states)
@@ -392,14 +419,26 @@ class ProducerTable:
         self._states.pop(producer_id, None)
         self._states[producer_id] = state
 
-    def expire(self, log_tick: int) -> list[ProducerId]:
-        """Remove and return the producers that have expired by the time `log_tick`."""
+    def stored(self, producer_id: ProducerId) -> ProducerState | None:
+        """Return the producer's state, even if it has expired and awaits its removal."""
+        return self._states.get(producer_id)
+
+    def has_expired(self, log_tick: int) -> bool:
+        """Return whether `expire` would remove a producer at the time `log_tick`."""
+        oldest = next((state for state in self._states.values() if state.transaction is None), None)
+        return oldest is not None and self.is_expired(oldest, log_tick)
+
+    def expire(self, log_tick: int, is_limited: bool = False) -> list[ProducerId]:
+        """Remove and return the producers that have expired by the time `log_tick`, or about `EXPIRED_MAX` of them."""
         expired: list[ProducerId] = []
+        until = log_tick - self.expiry_ms
         for producer_id, state in self._states.items():
-            if log_tick - state.log_tick < self.expiry_ms:
+            if state.log_tick > until:
                 break
             if state.transaction is None:
                 expired.append(producer_id)
+                if is_limited and len(expired) == EXPIRED_MAX:
+                    until = state.log_tick
         for producer_id in expired:
             del self._states[producer_id]
         return expired

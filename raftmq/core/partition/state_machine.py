@@ -11,7 +11,7 @@ each entry with a log tick and a wall-clock time. It never reads records either,
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -24,6 +24,7 @@ from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
+from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
 from raftmq.core.partition.producer_state import (
     APPEND,
@@ -39,6 +40,7 @@ from raftmq.core.partition.producer_state import (
 from raftmq.core.partition.queues.command_codec import read_settles
 from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Seek, Settle, Sought
 from raftmq.core.partition.queues.delivery_state import Now
+from raftmq.core.partition.queues.held_records import held_key
 from raftmq.core.partition.queues.state_machine import Bounds, Queues
 from raftmq.core.partition.transactions import Aborted, Transactions
 from raftmq.core.raft.types import EntryKind
@@ -58,7 +60,7 @@ from raftmq.core.records.batch import (
 from raftmq.core.records.deduplication_ids import read_record_ids
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import fits_entry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.core.records.state_machine import KeyRange, PoisonEntry, StateKind, StateMachine, poison
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2
@@ -68,6 +70,11 @@ _PRODUCER_KEY = struct.Struct(">Q")
 _MESSAGE_ID_KEY = struct.Struct(">Q")
 _OFFSET_KEY = struct.Struct(">Q")
 _UNREADABLE_HEADER = "holds a batch whose header cannot be read"
+
+ID_PAGES_MAX = 8
+"""The number of pages of message ids that one ``PageCommand`` fills. Never change it: all replicas must stop at the
+same id.
+"""
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 """A row of derived state. The value None deletes the row."""
@@ -106,6 +113,8 @@ class PartitionMachine(StateMachine):
         self.message_ids = MessageIdTable()
         self.transactions = Transactions()
         self.queues = Queues()
+        self.is_paged = False
+        """Whether a ``PageCommand`` was applied."""
         self.mirror = NO_MIRROR
         self.compaction_target: CompactCommand | None = None
         """The compaction target (``partition.compaction``), or None if none was ever set."""
@@ -135,6 +144,22 @@ class PartitionMachine(StateMachine):
             else max(self.log_start_offset, self.compaction_target.before)
         )
 
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the state takes."""
+        return self.producers.memory_bytes + self.message_ids.memory_bytes + self.queues.memory_bytes
+
+    def needs_paging(self, at_least: int = PAGE_IDS) -> bool:
+        """Return whether the leader should propose a ``PageCommand``. The first one is due when the partition has
+        `at_least` message ids, or as many dead letters and held records.
+        """
+        has_ids = self.message_ids.can_fill_page if self.is_paged else len(self.message_ids) >= at_least
+        return has_ids or self.queues.needs_paging(at_least)
+
+    def has_expired_state(self, log_tick: int) -> bool:
+        """Return whether an entry at this time would free the memory of message ids or producers."""
+        return self.message_ids.has_expired(log_tick) or self.producers.has_expired(log_tick)
+
     def log_begins(self, offset: Offset) -> None:
         """Record that compaction has moved the start of this replica's log to `offset`.
 
@@ -142,32 +167,32 @@ class PartitionMachine(StateMachine):
         """
         self._forget_aborted(offset)
 
-    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        states: list[tuple[ProducerId, ProducerState]] = []
-        named: list[NamedBatch] = []
-        aborted: list[Aborted] = []
-        queues: list[tuple[StateKind, bytes, bytes]] = []
-        applied = storage_pb2.AppliedRow()
-        for kind, key, value in stored:
-            if kind is StateKind.PRODUCER:
-                states.append((ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)))
+    def loaded_from(self, kind: StateKind) -> bytes:
+        return held_key(self.queues.paged_below) if kind is StateKind.QUEUE_HELD else b""
+
+    def _load(self, rows: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        for kind, key, value in rows:
+            assert self.applied_index > 0 or kind is StateKind.APPLIED, "rows without an applied row"
+            if kind >= StateKind.QUEUE_GROUP:
+                self.queues.load(kind, key, value)
             elif kind is StateKind.MESSAGE_ID:
-                named.append(NamedBatch.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+                self.message_ids.load(NamedBatch.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+            elif kind is StateKind.MESSAGE_ID_PAGE:
+                self.message_ids.pages.load(key, value)
+            elif kind is StateKind.PRODUCER:
+                producer_id, state = ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)
+                self.producers.load(producer_id, state)
+                self.transactions.load_producer(producer_id, state)
             elif kind is StateKind.ABORTED:
-                aborted.append(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
-            elif kind >= StateKind.QUEUE_GROUP:
-                queues.append((kind, key, value))
+                self.transactions.load_aborted(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
             else:
                 assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of a partition: {kind!r} {key!r}"
-                applied = storage_pb2.AppliedRow.FromString(value)
-                self._restore_applied(applied)
-        assert self.applied_index > 0 or not (states or named or queues), "rows without an applied row"
-        self.producers = ProducerTable(self.producers.expiry_ms, states)
-        window = Window(applied.window.count, applied.window.age_ms) if applied.HasField("window") else DEFAULT_WINDOW
-        self.message_ids = MessageIdTable(window, applied.message_ids, named, applied.ids_purged_below)
-        began = Offset(applied.transactions_from - 1) if applied.transactions_from else None
-        self.transactions.restore(began, states, aborted)
-        self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
+                self._restore_applied(storage_pb2.AppliedRow.FromString(value))
+
+    def _finish_loading(self) -> Iterator[None]:
+        yield from self.producers.finish_loading()
+        self.transactions.finish_loading()
+        yield from self.queues.finish_loading(Now(self.log_tick, self.wall_ms))
 
     def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
         """Apply a committed log entry, and return one result for each queue operation in it. Only the entry's header is
@@ -186,13 +211,16 @@ class PartitionMachine(StateMachine):
             case EntryKind.NOOP | EntryKind.MEMBERSHIP:
                 self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
         # Nothing below can fail.
-        self._dirty.update(self.producers.expire(entry.log_tick))
+        self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
         self._forget_ids(entry.log_tick)
         self.applied_index = entry.index
         self.next_offset = entry.next_offset
         self.log_tick = entry.log_tick
         self.wall_ms = WallMs(entry.wall_ms)
         return answers
+
+    def take_ranges(self) -> list[KeyRange]:
+        return self.message_ids.pages.take_ranges() + self.queues.take_ranges()
 
     def take_rows(self) -> list[StateRow]:
         """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
@@ -203,7 +231,7 @@ class PartitionMachine(StateMachine):
         self._taken_index = self.applied_index
         rows: list[StateRow] = [self._applied_row()]
         for producer_id in sorted(self._dirty):
-            state = self.producers.get(producer_id, self.log_tick)
+            state = self.producers.stored(producer_id)
             key = _PRODUCER_KEY.pack(producer_id)
             rows.append((StateKind.PRODUCER, key, None if state is None else state.encode()))
         self._dirty.clear()
@@ -214,11 +242,11 @@ class PartitionMachine(StateMachine):
         for marker, one in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
             rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
         self._dirty_aborted.clear()
-        return rows + self.queues.take_rows()
+        return rows + self.message_ids.pages.take_rows() + self.queues.take_rows()
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
-        this state from them.
+        this state from them. Held records that are kept only on disk are left out.
         """
         states = sorted(self.producers, key=lambda item: item[0])
         return [
@@ -226,6 +254,7 @@ class PartitionMachine(StateMachine):
             *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in states),
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
             *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
+            *self.message_ids.pages.rows(),
             *self.queues.all_rows(),
         ]
 
@@ -246,6 +275,9 @@ class PartitionMachine(StateMachine):
             applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
         if self.compaction_target is not None:
             applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
+        if self.is_paged:
+            paging, queues = applied.paging, self.queues
+            paging.queues_below, paging.ids_from, paging.has_orphans = queues.paged_below, ids.floor, queues.has_orphans
         if self.mirror is not NO_MIRROR:
             applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
         return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
@@ -257,6 +289,11 @@ class PartitionMachine(StateMachine):
         self.raft_start = LogIndex(max(1, row.raft_start))
         self.log_tick = row.log_tick
         self.wall_ms = WallMs(row.wall_ms)
+        window = Window(row.window.count, row.window.age_ms) if row.HasField("window") else DEFAULT_WINDOW
+        self.message_ids = MessageIdTable(window, row.message_ids, row.ids_purged_below, row.paging.ids_from)
+        self.transactions.began = Offset(row.transactions_from - 1) if row.transactions_from else None
+        self.is_paged = row.HasField("paging")
+        self.queues.held.paged_below, self.queues.has_orphans = row.paging.queues_below, row.paging.has_orphans
         self.mirror = from_message(MirrorState, row.mirror) if row.HasField("mirror") else NO_MIRROR
         self.compaction_target = (
             checked_compact_command(from_message(CompactCommand, row.fold)) if row.HasField("fold") else None
@@ -362,6 +399,7 @@ class PartitionMachine(StateMachine):
             self._forget_ids(entry.log_tick)
             remembered = self.message_ids.remember(batch, placement)
             self._dirty_ids[remembered.number] = remembered
+            self._page_new_ids(1)
         if producer_id:
             self.producers.put(producer_id, advance(state, batch, placement))
             self._dirty.add(producer_id)
@@ -389,6 +427,18 @@ class PartitionMachine(StateMachine):
         self._forget_ids(entry.log_tick)
         for remembered in self.message_ids.remember_records(ids, _placement(entry)):
             self._dirty_ids[remembered.number] = remembered
+        self._page_new_ids(len(ids))
+
+    def _page_new_ids(self, count: int) -> None:
+        """Fill as many pages as the newest `count` ids have completed. Older ones are left to ``PageCommand``."""
+        total = self.message_ids.total
+        if (completed := total // PAGE_IDS - (total - count) // PAGE_IDS) and self.is_paged:
+            self._page_ids(completed)
+
+    def _page_ids(self, pages: int) -> None:
+        for moved in self.message_ids.fill_pages(pages):
+            if self._dirty_ids.pop(moved.number, None) is None:  # otherwise its row was never written
+                self._dirty_ids[moved.number] = None
 
     def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
         """Apply a transaction marker. A leader never appends one twice, so a repeat raises and changes nothing."""
@@ -446,7 +496,11 @@ class PartitionMachine(StateMachine):
             case commands.WindowCommand(window):
                 # Ids that have left the old window stay forgotten under a wider one.
                 self._forget_ids(entry.log_tick)
-                self.message_ids.window = window
+                self.message_ids.set_window(window, entry.log_tick)
+            case commands.PageCommand():
+                self.is_paged = True
+                self._page_ids(ID_PAGES_MAX)
+                self.queues.page()
             case commands.FenceMirrorCommand():
                 self.mirror = replace(self.mirror, is_fenced=True)
             case CompactCommand():

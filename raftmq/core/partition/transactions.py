@@ -16,7 +16,7 @@ The state of each producer (``producer_state.ProducerState``) records whether it
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Protocol
 
@@ -97,19 +97,17 @@ class Transactions:
         self._aborted: list[Aborted] = []
         """The aborted transactions, in order of marker offset."""
 
-    def restore(
-        self, began: Offset | None, producers: Iterable[tuple[ProducerId, ProducerState]], aborted: Iterable[Aborted]
-    ) -> None:
-        """Restore the stored state."""
-        self.began = began
-        self._open.clear()
-        found = [
-            (state.transaction.first_offset, producer_id)
-            for producer_id, state in producers
-            if state.transaction is not None and state.transaction.first_offset is not None
-        ]
-        self._open.update((producer_id, first) for first, producer_id in sorted(found))
-        self._aborted = sorted(aborted, key=_END)
+    def load_producer(self, producer_id: ProducerId, state: ProducerState) -> None:
+        """Restore a producer's open transaction, if it has one with records. Call `finish_loading` after the last."""
+        if state.transaction is not None and state.transaction.first_offset is not None:
+            self._open[producer_id] = state.transaction.first_offset
+
+    def load_aborted(self, aborted: Aborted) -> None:
+        """Restore the next aborted transaction, in order of marker offset."""
+        self._aborted.append(aborted)
+
+    def finish_loading(self) -> None:
+        self._open = dict(sorted(self._open.items(), key=lambda item: item[1]))
 
     def __len__(self) -> int:
         """Return the number of open transactions that have records."""

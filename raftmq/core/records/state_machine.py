@@ -5,9 +5,11 @@ for a committed entry that cannot be applied (PoisonEntry).
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from enum import IntEnum
-from typing import TypeVar
+from operator import itemgetter
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -31,6 +33,8 @@ class StateKind(IntEnum):
     """One row per message id that is remembered; the key is its number, 8 bytes big-endian."""
     ABORTED = 4
     """One row per aborted transaction; the key is the offset of its marker, 8 bytes big-endian."""
+    MESSAGE_ID_PAGE = 5
+    """One row per page of message ids; the key is its number, 8 bytes big-endian."""
     CONSUMER_GROUP = 16
     """One row per consumer group; the key is its name."""
     COMMITTED_OFFSET = 17
@@ -57,8 +61,26 @@ class StateKind(IntEnum):
     """One row per key that was processed; its number follows."""
     QUEUE_HELD = 26
     """One row per record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
+    QUEUE_PARKED_PAGE = 27
+    """One row per page of parked records; the number of the page follows."""
+    QUEUE_HELD_PAGE = 28
+    """One row per page of the sizes of held records; the key is its number alone, 8 bytes big-endian."""
     METADATA = 32
     """All rows of the controller's group; ``metadata/snapshot_codec.py`` describes their keys."""
+
+
+PAGED_KINDS = frozenset({StateKind.MESSAGE_ID_PAGE, StateKind.QUEUE_PARKED_PAGE, StateKind.QUEUE_HELD_PAGE})
+"""The kinds that releases before cluster version 14 cannot read."""
+
+
+class KeyRange(NamedTuple):
+    """The rows of one kind whose keys are in [`begin`, `end`). Every deletion of a range slows later reads a little, so
+    a few rows are better deleted one by one.
+    """
+
+    kind: StateKind
+    begin: bytes
+    end: bytes
 
 
 class TopicKind(IntEnum):
@@ -105,6 +127,7 @@ class StateMachine:
         """Milliseconds during which the group has had a leader so far."""
         self.wall_ms = WallMs(0)
         """The newest wall-clock time stamp."""
+        self._loaded: list[tuple[StateKind, bytes, bytes]] = []
 
     @property
     def last_stable_offset(self) -> Offset:
@@ -116,6 +139,12 @@ class StateMachine:
         """The offset from which the log has every record. Retention or log compaction may have removed earlier ones."""
         return self.log_start_offset
 
+    def take_ranges(self) -> list[KeyRange]:
+        """Return large ranges of rows that were deleted, which the next ``take_rows`` then leaves out. They must be
+        written atomically with its rows, and before them. A caller that never asks gets each deletion as a row.
+        """
+        return []
+
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
         """Restore the state from its persisted key-value pairs, as of their applied index. Without any, the state is
         that of an empty log.
@@ -123,13 +152,45 @@ class StateMachine:
         Raises CorruptState if no state machine could have written them.
         """
         assert self.applied_index == 0, "restore comes before the first entry"
-        try:
-            self._restore(stored)
-        except (AssertionError, DecodeError, KeyError, OverflowError, ValueError, struct.error) as error:
-            raise CorruptState(str(error)) from error
+        self.load(sorted(stored, key=itemgetter(0, 1)))
+        for _ in self.finish_loading():
+            pass
+
+    def load(self, rows: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        """Restore a part of the state. Pass all rows in order of kind and key, in any number of calls, and then exhaust
+        `finish_loading`. Raises CorruptState.
+        """
+        with _as_corrupt_state():
+            self._load(rows)
+
+    def finish_loading(self) -> Iterator[None]:
+        """Check the loaded state and build its indexes, yielding after each slice of work. Raises CorruptState."""
+        with _as_corrupt_state():
+            yield from self._finish_loading()
+
+    def loaded_from(self, kind: StateKind) -> bytes:
+        """Return the first key of this kind that `load` needs, given the rows of all earlier kinds."""
+        return b""
+
+    def _load(self, rows: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        self._loaded += rows
+
+    def _finish_loading(self) -> Iterable[None]:
+        rows, self._loaded = self._loaded, []
+        self._restore(rows)
+        return ()
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        """Restore the whole state at once. A subclass implements this, or else `_load` and `_finish_loading`."""
         raise NotImplementedError
+
+
+@contextmanager
+def _as_corrupt_state() -> Iterator[None]:
+    try:
+        yield
+    except (AssertionError, DecodeError, KeyError, OverflowError, ValueError, struct.error) as error:
+        raise CorruptState(str(error)) from error
 
 
 class CorruptState(ValueError):

@@ -1040,6 +1040,81 @@ class QueueParkedRow(_message.Message):
 Global___QueueParkedRow: _TypeAlias = QueueParkedRow  # noqa: Y015
 
 @_typing.final
+class QueueParkedPageRow(_message.Message):
+    """The dead letters among 256 offsets. Since cluster version 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARKED_FIELD_NUMBER: _builtins.int
+    ROUTED_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
+    LOG_TICKS_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
+    parked: _builtins.bytes
+    """Little-endian bitmaps of the offsets that are parked, and of those among them that are routed."""
+    routed: _builtins.bytes
+    causes: _builtins.bytes
+    """One item per dead letter. A cause is a position in the two lists above."""
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The distinct pairs of a reason and an error, in the order of their first use."""
+
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def log_ticks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def wall_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        parked: _builtins.bytes = ...,
+        routed: _builtins.bytes = ...,
+        reasons: _abc.Iterable[_builtins.str] | None = ...,
+        errors: _abc.Iterable[_builtins.str] | None = ...,
+        causes: _builtins.bytes = ...,
+        log_ticks: _abc.Iterable[_builtins.int] | None = ...,
+        wall_ms: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "errors", b"errors", "log_ticks", b"log_ticks", "parked", b"parked", "reasons", b"reasons", "routed", b"routed", "wall_ms", b"wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueParkedPageRow: _TypeAlias = QueueParkedPageRow  # noqa: Y015
+
+@_typing.final
+class QueueHeldPageRow(_message.Message):
+    """The held records among 256 offsets. Since cluster version 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HELD_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    held: _builtins.bytes
+    """A little-endian bitmap."""
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One size per offset, or none if all are 0."""
+
+    def __init__(
+        self,
+        *,
+        held: _builtins.bytes = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueHeldPageRow: _TypeAlias = QueueHeldPageRow  # noqa: Y015
+
+@_typing.final
 class QueueProcessedRow(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

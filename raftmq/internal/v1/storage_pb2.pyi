@@ -401,6 +401,68 @@ class MessageIdRow(_message.Message):
 Global___MessageIdRow: _TypeAlias = MessageIdRow  # noqa: Y015
 
 @_typing.final
+class MessageIdPageRow(_message.Message):
+    """Value of the row of a page of message ids. Each list has one item per id. Since cluster version 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_NUMBER_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    CRCS_FIELD_NUMBER: _builtins.int
+    BASE_OFFSETS_FIELD_NUMBER: _builtins.int
+    LOG_INDEXES_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
+    LOG_TICKS_FIELD_NUMBER: _builtins.int
+    first_number: _builtins.int
+    """The page has the ids from this number up to the next multiple of 256."""
+    digests: _builtins.bytes
+    """The 16-byte BLAKE2b digests of the ids, concatenated."""
+    @_builtins.property
+    def first(self) -> Global___MessageIdRow:
+        """The position and the timestamps of the first id."""
+
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def crcs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def base_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """These are differences from the fields of `first`."""
+
+    @_builtins.property
+    def log_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def terms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def wall_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def log_ticks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        first_number: _builtins.int = ...,
+        first: Global___MessageIdRow | None = ...,
+        digests: _builtins.bytes = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        crcs: _abc.Iterable[_builtins.int] | None = ...,
+        base_offsets: _abc.Iterable[_builtins.int] | None = ...,
+        log_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        terms: _abc.Iterable[_builtins.int] | None = ...,
+        wall_ms: _abc.Iterable[_builtins.int] | None = ...,
+        log_ticks: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_offsets", b"base_offsets", "counts", b"counts", "crcs", b"crcs", "digests", b"digests", "first", b"first", "first_number", b"first_number", "log_indexes", b"log_indexes", "log_ticks", b"log_ticks", "terms", b"terms", "wall_ms", b"wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessageIdPageRow: _TypeAlias = MessageIdPageRow  # noqa: Y015
+
+@_typing.final
 class BatchRecordIds(_message.Message):
     """Appended to the serialised BatchHeader of a stored batch of version 4, from cluster version 12 on: an id for each record. Never
     taken from a client, never given to one.
@@ -441,6 +503,7 @@ class AppliedRow(_message.Message):
     TRANSACTIONS_FROM_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
     IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
+    PAGING_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     next_offset: _builtins.int
@@ -463,6 +526,10 @@ class AppliedRow(_message.Message):
         """How far the log is compacted; unset: it never was."""
 
     @_builtins.property
+    def paging(self) -> Global___PagingState:
+        """Unset until the first PageCommand. Since cluster version 14."""
+
+    @_builtins.property
     def mirror(self) -> Global___MirrorState:
         """Unset unless the partition was mirrored. Since cluster version 13."""
 
@@ -480,15 +547,61 @@ class AppliedRow(_message.Message):
         transactions_from: _builtins.int = ...,
         fold: Global___FoldCommand | None = ...,
         ids_purged_below: _builtins.int = ...,
+        paging: Global___PagingState | None = ...,
         mirror: Global___MirrorState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "mirror", b"mirror", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "mirror", b"mirror", "paging", b"paging", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AppliedRow: _TypeAlias = AppliedRow  # noqa: Y015
+
+@_typing.final
+class PagingState(_message.Message):
+    """See "Paged state" in raftmq/core/partition/README.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUES_BELOW_FIELD_NUMBER: _builtins.int
+    IDS_FROM_FIELD_NUMBER: _builtins.int
+    HAS_ORPHANS_FIELD_NUMBER: _builtins.int
+    queues_below: _builtins.int
+    """Dead letters and held records before this offset are stored in pages. It is never 0."""
+    ids_from: _builtins.int
+    """Message ids before this number are forgotten, even if their page remains."""
+    has_orphans: _builtins.bool
+    """Some held records may be open in no queue group."""
+    def __init__(
+        self,
+        *,
+        queues_below: _builtins.int = ...,
+        ids_from: _builtins.int = ...,
+        has_orphans: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_orphans", b"has_orphans", "ids_from", b"ids_from", "queues_below", b"queues_below"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PagingState: _TypeAlias = PagingState  # noqa: Y015
+
+@_typing.final
+class PageCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PageCommand: _TypeAlias = PageCommand  # noqa: Y015
 
 @_typing.final
 class MirrorState(_message.Message):
@@ -570,6 +683,7 @@ class PartitionCommand(_message.Message):
     WINDOW_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
     FENCE_MIRROR_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
@@ -592,6 +706,10 @@ class PartitionCommand(_message.Message):
         """Requests to queue groups."""
 
     @_builtins.property
+    def page(self) -> Global___PageCommand:
+        """Version 11: moves a part of the state into pages."""
+
+    @_builtins.property
     def fence_mirror(self) -> Global___FenceMirrorCommand:
         """Version 10: the partition accepts no more mirrored batches."""
 
@@ -603,13 +721,14 @@ class PartitionCommand(_message.Message):
         window: Global___WindowCommand | None = ...,
         fold: Global___FoldCommand | None = ...,
         queue: _queues_pb2.QueueCommand | None = ...,
+        page: Global___PageCommand | None = ...,
         fence_mirror: Global___FenceMirrorCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "fence_mirror"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 

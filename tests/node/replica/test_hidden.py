@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.record_state import HeldRecords
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.node.replica import undeliverable_offsets
 from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits

@@ -10,14 +10,15 @@ Most keys and lanes have a single offset, which is stored without a list. A list
 regain any of them without moving the others.
 
 Each page of records has its own heap of due times, which is dropped with the page. With a single heap, one remaining
-record would keep alive the times of all records that were closed before they were due.
+record would keep alive the times of all records that were closed before they were due. Until its first timer comes up,
+a page of delayed records keeps only that one.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from itertools import islice
 from typing import NamedTuple
@@ -28,6 +29,8 @@ from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Records
 # -- records of one key or lane ----------------------------------------------------------------------------------------
 
 
+_HASH_BYTES = 130
+_TIMER_BYTES = 40
 COMPACT = 64
 """A list frees the slots of removed offsets once there are this many, and at least as many as live ones."""
 
@@ -110,6 +113,11 @@ class OffsetsByHash:
 
     def __contains__(self, number: int) -> bool:
         return number in self._lines
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate that leaves out the lists of offsets."""
+        return len(self._lines) * _HASH_BYTES
 
     def head(self, number: int) -> int | None:
         line = self._lines.get(number)
@@ -222,6 +230,10 @@ class Dispatch:
         """Whether some ready records may be indexed by priority or by fair-queuing lane, and not only in ``ready``."""
         return bool(self._lanes)
 
+    @property
+    def memory_bytes(self) -> int:
+        return sum(lanes.memory_bytes for lanes in self._lanes.values())
+
     def add(self, offset: int, priority: int, lane: int) -> None:
         self.ready.add(offset)
         if self.is_fair or priority:
@@ -279,26 +291,49 @@ class Schedule:
     """A timer queue of offsets, ordered by time and offset.
 
     ``holds(offset, time)`` returns whether a timer is still valid. Timers that are not are skipped when they come up.
+
+    ``timers(page)``, if given, must return exactly the valid timers of a page. A new page then keeps only its earliest
+    timer, and asks for the others when that one comes up.
     """
 
-    def __init__(self, holds: Callable[[int, int], bool]) -> None:
+    def __init__(
+        self, holds: Callable[[int, int], bool], timers: Callable[[int], Iterable[Moment]] | None = None
+    ) -> None:
         self.late: Moment | None = None
         """The first timer that was due but did not fire in the last `pass_time`, or None if there was none."""
         self._holds = holds
+        self._timers = timers
+        self._unread: set[int] = set()
+        """The pages whose heaps have only their earliest timer."""
         self._pages: dict[int, list[int]] = {}
         """A heap of timers for each page. Each timer packs its time and its position in the page into one integer."""
         self._first: list[Moment] = []
         """A heap of the first timer of each page. It also contains outdated items."""
 
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate, which takes the newest page as typical."""
+        newest = next(reversed(self._pages.values()), ())
+        return (len(self._pages) * 6 + (len(self._pages) - len(self._unread)) * len(newest)) * _TIMER_BYTES
+
     def add(self, time: int, offset: int) -> None:
-        page = self._pages.setdefault(offset >> SHIFT, [])
-        heappush(page, _packed(time, offset))
-        if page[0] == _packed(time, offset):
-            self._note_first(offset >> SHIFT)
+        number, packed = offset >> SHIFT, _packed(time, offset)
+        page = self._pages.get(number)
+        if page is None:
+            page = self._pages[number] = [packed]
+            if self._timers is not None:
+                self._unread.add(number)
+        elif number in self._unread:
+            page[0] = min(page[0], packed)
+        else:
+            heappush(page, packed)
+        if page[0] == packed:
+            self._note_first(number)
 
     def forget(self, page: int) -> None:
         """Cancel the timers of all records in the fixed-size range of offsets with the number `page`."""
         self._pages.pop(page, None)
+        self._unread.discard(page)
 
     def next(self) -> Moment | None:
         while self._first:
@@ -338,7 +373,11 @@ class Schedule:
 
     def _pop(self) -> None:
         number = heappop(self._first).offset >> SHIFT
-        heappop(self._pages[number])
+        popped = heappop(self._pages[number])
+        if number in self._unread:
+            assert self._timers is not None
+            self._unread.remove(number)
+            self._pages[number] = sorted({_packed(*timer) for timer in self._timers(number)} - {popped})
         if self._pages[number]:
             self._note_first(number)
         else:

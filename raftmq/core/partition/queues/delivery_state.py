@@ -15,27 +15,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, IntEnum
+from functools import partial, reduce
 from heapq import merge
 from itertools import takewhile
+from operator import or_
 from typing import NamedTuple
+from weakref import proxy
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.backlog_bytes import SizeTotals
-from raftmq.core.partition.queues.delivery_index import Dispatch, KeyQueues, Schedule
+from raftmq.core.partition.queues.dead_letters import Parked, ParkedRecord
+from raftmq.core.partition.queues.delivery_index import Dispatch, KeyQueues, Moment, Schedule
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
-from raftmq.core.partition.queues.record_state import (
-    SHIFT,
-    WIDTH,
-    HeldRecords,
-    Parked,
-    ParkedRecord,
-    ProcessedKeys,
-    Records,
-)
+from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, ProcessedKeys, Records
 from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
+
+_LEASE_BYTES = 450
 
 
 class QueueCounter(IntEnum):
@@ -145,10 +144,17 @@ class QueueGroup:
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
         self.keys = KeyQueues()
-        self.due_ticks = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at + 1)
-        self.due_walls = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at)
-        self.expiries = Schedule(lambda offset, at: offset in self.open and self.records.expires[offset] == at)
-        self.aging = Schedule(lambda offset, at: self.is_idle(offset) and self.scheduled_ms(offset) == at)
+        this: QueueGroup = proxy(self)  # without a cycle, a removed group frees its memory at once
+        self.due_ticks = Schedule(
+            lambda offset, at: offset in this.delayed and this.records.due[offset] == 2 * at + 1,
+            partial(QueueGroup._timers, this, 1),
+        )
+        self.due_walls = Schedule(
+            lambda offset, at: offset in this.delayed and this.records.due[offset] == 2 * at,
+            partial(QueueGroup._timers, this, 0),
+        )
+        self.expiries = Schedule(lambda offset, at: offset in this.open and this.records.expires[offset] == at)
+        self.aging = Schedule(lambda offset, at: this.is_idle(offset) and this.scheduled_ms(offset) == at)
         """The idle scheduled records before `expired_below`, by due time. Only sweeps advance it. A record is added
         whenever it becomes idle, so the valid timers follow from the stored state."""
 
@@ -173,6 +179,13 @@ class QueueGroup:
         breaker.
         """
         return len(self.dispatch.ready)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the group's records take."""
+        parts = (self.records, self.parked, self.processed, self.keys, self.dispatch, self.aging, *self.schedules)
+        indexed = len(self.waiting) + (self.ready if self.dispatch.has_lanes else 0) + self.leases.outstanding
+        return sum(part.memory_bytes for part in parts) + 8 * indexed + _LEASE_BYTES * len(self.leases)
 
     @property
     def is_ordered(self) -> bool:
@@ -288,11 +301,12 @@ class QueueGroup:
         """Yield, in ascending order, the offsets before `below` whose records both wait behind an earlier record with
         the same key and have a delivery time in the future.
         """
-        for number, page in sorted(self.records.due.pages.items()):
+        for number in sorted(self.records.due.pages) if self.waiting else ():
             first = number << SHIFT
             if first >= below:
                 return
             if waiting := self.waiting.part(first, WIDTH):
+                page = self.records.due.stored(number)
                 timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
                 yield from (at for at in timed if self.has_its_time(at, now))
 
@@ -471,7 +485,7 @@ class QueueGroup:
         assert closed == len(offsets), "only open records are closed"
         self.closed += closed
         self.counters[how] += closed
-        if self.held.records:
+        if self.held.offsets:
             self.held.closed.update(offset for offset in offsets if offset in self.held)
         if self.records:
             for page in sorted({offset >> SHIFT for offset in offsets}):
@@ -493,6 +507,11 @@ class QueueGroup:
 
     def reindex(self, now: Now) -> None:
         """Recompute which records are ready, waiting and delayed."""
+        for _ in self.reindex_in_steps(now):
+            pass
+
+    def reindex_in_steps(self, now: Now) -> Iterator[None]:
+        """Do the work of `reindex`, and yield after each lease and each page of records."""
         late = [schedule.late for schedule in self.schedules]
         self._clear(self.dispatch.cursor)
         for schedule, moment in zip(self.schedules, late, strict=True):
@@ -503,34 +522,59 @@ class QueueGroup:
                 leased.add(offset)
                 if key := self._key(offset):
                     self.keys.lease(key)
+            yield
         plain = not self.records and not self.settings.is_fair
-        parked = self.parked.offsets
-        idle = OffsetSet()
         for page in self.open.pages():
-            idle.set_page(page, self.open.page(page) & ~leased.page(page) & ~parked.page(page))
-        if plain:
-            self.dispatch.ready = idle
-            return
-        for offset in takewhile(self.expired_below.__gt__, idle):
-            self.defer_expiry(offset)
-        for offset in leased:
-            if key := self._key(offset):
-                self.keys.add(key, offset)
-        keyed: list[int] = []
-        for offset in idle:
-            if key := self._key(offset):
-                self.keys.add(key, offset)
-                self.waiting.add(offset)
-                keyed.append(key)
-            else:
-                self._offer(offset, now)
-        for offset in self.open if self.records.expires.pages else ():
-            if not self.expiries.has_come(self.records.expires[offset], offset, now.wall_ms):
-                self.expiries.add(self.records.expires[offset], offset)
-        for key in keyed:
-            self._promote(key, now)
+            idle = self.open.page(page) & ~leased.page(page) & ~self.parked.offsets.page(page)
+            if plain:
+                self.dispatch.ready.set_page(page, idle)
+            elif idle or leased.page(page) or self.records.expires.pages:
+                for at in range(0, PAGE, WIDTH):
+                    first = page * PAGE + at
+                    self._index_page(first, idle >> at & (1 << WIDTH) - 1, leased.part(first, WIDTH), now)
+                    yield
+            yield
 
     # -- within ----------------------------------------------------------------------------------------------------
+
+    def _index_page(self, first: int, idle: int, leased: int, now: Now) -> None:
+        """Index the page of records from the offset `first`, after all earlier pages. `idle` and `leased` are bitmaps.
+
+        Records without a key, lane or priority need no work of their own if all of them are ready, or all are
+        scheduled for later.
+        """
+        number, records = first >> SHIFT, self.records
+        if first < self.expired_below:
+            for offset in takewhile(self.expired_below.__gt__, _offsets(first, idle)):
+                self.defer_expiry(offset)
+        if number in records.expires.pages:
+            for offset in _offsets(first, self.open.part(first, WIDTH)):
+                if not self.expiries.has_come(records.expires[offset], offset, now.wall_ms):
+                    self.expiries.add(records.expires[offset], offset)
+        has_keys = self.is_ordered and number in records.keys.pages
+        due = records.due.stored(number)
+        if not (has_keys or due or self.settings.is_fair or number in records.priorities.pages):
+            self.dispatch.ready.add_part(first, idle)
+        elif not has_keys and due and idle and (lowest := min(due)) >> 1 > now.wall_ms and not reduce(or_, due) & 1:
+            self.delayed.add_part(first, idle)
+            self.due_walls.add(lowest >> 1, first + due.index(lowest))
+        else:
+            for offset in _offsets(first, idle | leased):
+                if key := self._key(offset):
+                    self.keys.add(key, offset)
+                if leased >> offset - first & 1:
+                    continue
+                if key:
+                    self.waiting.add(offset)
+                    self._promote(key, now)
+                else:
+                    self._offer(offset, now)
+
+    def _timers(self, clock: int, page: int) -> Iterator[Moment]:
+        """Yield the timers of a page's delayed records: those in log ticks if `clock` is 1, and else the others."""
+        for offset in _offsets(page << SHIFT, self.delayed.part(page << SHIFT, WIDTH)):
+            if (due := self.records.due[offset]) & 1 == clock:
+                yield Moment(due >> 1, offset)
 
     def _key(self, offset: int) -> int:
         return self.records.keys[offset] if self.is_ordered else 0
@@ -597,6 +641,11 @@ class QueueGroup:
             self.records.drop(page)
             for schedule in (*self.schedules, self.aging):
                 schedule.forget(page)
+
+
+def _offsets(first: int, bits: int) -> Iterator[int]:
+    """Iterate over the offsets of a bitmap that begins at `first`, as ``OffsetSet.part`` returns it."""
+    return members(first // PAGE, bits << first % PAGE)
 
 
 def _first(one: int | None, other: int | None) -> int | None:

@@ -59,6 +59,11 @@ class OffsetSet:
         for begin, after in self.runs(first):
             yield from range(max(begin, first), after)
 
+    def without(self, other: OffsetSet) -> Iterator[int]:
+        """Yield the offsets that are not in `other`, in ascending order. The set must not change meanwhile."""
+        for number in self._order:
+            yield from members(number, self._pages[number] & ~other.page(number))
+
     def count_from(self, first: int) -> int:
         """Return the number of offsets that are `first` or higher."""
         numbers = self._order[bisect_left(self._order, first >> SHIFT) :]
@@ -122,6 +127,17 @@ class OffsetSet:
         boundary between the 4,096-offset chunks of the set.
         """
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
+
+    def add_part(self, first: int, bits: int) -> None:
+        """Add the offsets of a bitmap that begins at `first`, as `part` returns it."""
+        if bits:
+            self._put(first >> SHIFT, bits << (first & _LAST))
+
+    def parts(self, width: int, first: int = 0) -> Iterator[int]:
+        """Yield, in ascending order from `first`, the start of each aligned range of `width` that has an offset."""
+        for number in self._order[bisect_left(self._order, first >> SHIFT) :]:
+            starts = range(number << SHIFT, (number + 1) << SHIFT, width)
+            yield from (at for at in starts if at >= first and self.part(at, width))
 
     def page(self, number: int) -> int:
         return self._pages.get(number, 0)

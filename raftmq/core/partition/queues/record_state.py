@@ -1,22 +1,14 @@
-"""Per-record state of queue groups: attributes, dead letters, the idempotency keys of processed messages, and copies of
-records that are kept outside the log.
-"""
+"""Per-record state of queue groups: attributes, and the idempotency keys of processed messages."""
 
 from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Iterator
-from functools import lru_cache
-from itertools import islice
+from collections.abc import Iterator, Sequence
+from itertools import compress, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import WallMs
-from raftmq.common.protobuf_conversion import from_message
-from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.core.partition.queues.offset_set import OffsetSet, members
 from raftmq.internal.v1 import queues_pb2
 
 # -- attributes --------------------------------------------------------------------------------------------------------
@@ -25,22 +17,54 @@ from raftmq.internal.v1 import queues_pb2
 SHIFT = 8
 WIDTH = 1 << SHIFT
 """The number of records in a page."""
+SPARSE_MAX = 10
 _LAST = WIDTH - 1
 _BYTES = {"Q": 8, "I": 4, "B": 1}
 
 
+_PAGE_OVERHEAD_BYTES = 180
+_SPARSE_BYTES = 180
+_KEY_BYTES = 300
 _pages_of = attrgetter("pages")
 
 
+def page_bits(stored: bytes) -> int:
+    """Decode the bitmap of one page. Raises ValueError if it is too long."""
+    bits = int.from_bytes(stored, "little")
+    if bits >> WIDTH:
+        raise ValueError(f"a stored bitmap has more than {WIDTH} offsets")
+    return bits
+
+
+class _SparsePage(dict[int, int]):
+    """The few numbers of a page, by position."""
+
+    __slots__ = ()
+
+    def __missing__(self, _position: int) -> int:
+        return 0
+
+
 class Column:
-    """A sparse array with one number per offset. The default is 0."""
+    """A sparse array with one number per offset. The default is 0.
+
+    A page is an array only if it has more than ``SPARSE_MAX`` numbers. Failed records are usually far apart, and each
+    would otherwise take several kilobytes.
+    """
 
     __slots__ = ("_code", "_limit", "pages")
 
     def __init__(self, code: str) -> None:
         self._code = code
         self._limit = (1 << 8 * _BYTES[code]) - 1
-        self.pages: dict[int, array[int]] = {}
+        self.pages: dict[int, array[int] | _SparsePage] = {}
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate, which takes the newest pages as typical."""
+        lengths = list(map(len, islice(reversed(self.pages.values()), 8)))
+        sizes = [WIDTH * _BYTES[self._code] if length == WIDTH else _SPARSE_BYTES for length in lengths]
+        return len(self.pages) * (sum(sizes) // len(sizes) + _PAGE_OVERHEAD_BYTES) if sizes else 0
 
     def __getitem__(self, offset: int) -> int:
         page = self.pages.get(offset >> SHIFT)
@@ -51,27 +75,42 @@ class Column:
         if page is None:
             if value == 0:
                 return
-            page = self.pages[offset >> SHIFT] = array(self._code, bytes(WIDTH * _BYTES[self._code]))
+            page = self.pages[offset >> SHIFT] = _SparsePage()
+        elif len(page) == SPARSE_MAX:
+            page = self.pages[offset >> SHIFT] = self._as_array(page)
         page[offset & _LAST] = min(value, self._limit)
 
-    def set_page(self, number: int, values: object) -> None:
+    def set_page(self, number: int, values: Sequence[int]) -> None:
         """Restore one fixed-size chunk (page) of the array from storage. Raises ValueError unless it is empty or has
         one number per offset.
         """
-        page = array(self._code, values)  # type: ignore[call-overload]
-        if len(page) not in (0, WIDTH):
+        if not values:
+            return
+        if len(values) != WIDTH:
             raise ValueError(
-                f"a stored chunk of a queue's record attributes has an invalid length of {len(page)} records"
+                f"a stored chunk of a queue's record attributes has an invalid length of {len(values)} records"
             )
-        if page:
-            self.pages[number] = page
+        numbers = values[:]  # a list gives an array without spare capacity
+        page = array(self._code, numbers)
+        is_sparse = numbers.count(0) >= WIDTH - SPARSE_MAX
+        self.pages[number] = _SparsePage(compress(enumerate(numbers), numbers)) if is_sparse else page
 
     def stored(self, number: int) -> array[int] | tuple[()]:
         """Return one fixed-size chunk (page) of the array in its stored form, which is empty if all of its values are
         0.
         """
         page = self.pages.get(number)
-        return page if page is not None and any(page) else ()
+        if page is None or not any(page.values() if isinstance(page, _SparsePage) else page):
+            return ()
+        return self._as_array(page)
+
+    def _as_array(self, page: array[int] | _SparsePage) -> array[int]:
+        if not isinstance(page, _SparsePage):
+            return page
+        values = array(self._code, [0]) * WIDTH
+        for position, value in page.items():
+            values[position] = value
+        return values
 
 
 class Records:
@@ -115,6 +154,10 @@ class Records:
         }
         """The columns, keyed by their fields in ``QueueRecordsRow``."""
 
+    @property
+    def memory_bytes(self) -> int:
+        return sum(column.memory_bytes for column in self._columns.values())
+
     def set(self, column: Column, offset: int, value: int) -> None:
         if column[offset] != value:
             column[offset] = value
@@ -152,120 +195,6 @@ class Records:
             column.set_page(number, getattr(row, name))
 
 
-# -- parked records ----------------------------------------------------------------------------------------------------
-
-
-@frozen
-class ParkedRecord:
-    reason: str
-    error: str
-    log_tick: int
-    wall_ms: WallMs
-    routed: bool = False
-    """Whether the record was copied to the dead-letter topic."""
-
-
-@lru_cache(16)
-def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
-    """Encode a dead letter's state for storage. The result is cached, because thousands of records that are
-    dead-lettered together have the same encoding.
-    """
-    row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
-    return row.SerializeToString()
-
-
-class Parked:
-    """The dead letters of a queue group. Many share a failure reason, so each reason's text is stored once, with a
-    reference count.
-    """
-
-    def __init__(self) -> None:
-        self.offsets = OffsetSet()
-        self.routed = OffsetSet()
-        """The parked records that were copied to the dead-letter topic."""
-        self.changed: set[int] = set()
-        self._cause = Column("I")
-        self._log_tick = Column("Q")
-        self._wall_ms = Column("Q")
-        self._numbers: dict[tuple[str, str], int] = {}
-        self._uses: dict[int, int] = {}
-        self._texts: dict[int, tuple[str, str]] = {}
-        self._next = 1
-
-    def get(self, offset: int) -> ParkedRecord | None:
-        if offset not in self.offsets:
-            return None
-        reason, error = self._texts[self._cause[offset]]
-        return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
-
-    def tick(self, offset: int) -> int | None:
-        """Return when the record was dead-lettered, on the log's monotonic clock, or None if it is not a dead
-        letter.
-        """
-        return self._log_tick[offset] if offset in self.offsets else None
-
-    def add(self, offset: int, record: ParkedRecord) -> None:
-        text = (record.reason, record.error)
-        number = self._numbers.get(text)
-        if number is None:
-            number = self._numbers[text] = self._next
-            self._texts[number] = text
-            self._next += 1
-        self._uses[number] = self._uses.get(number, 0) + 1
-        self.offsets.add(offset)
-        if record.routed:
-            self.routed.add(offset)
-        self._cause[offset], self._log_tick[offset], self._wall_ms[offset] = number, record.log_tick, record.wall_ms
-        self.changed.add(offset)
-
-    def mark_routed(self, offset: int) -> bool:
-        """Mark a dead letter as copied to the dead-letter topic, and return whether it was unmarked before."""
-        if offset in self.routed:
-            return False
-        self.routed.add(offset)
-        self.changed.add(offset)
-        return True
-
-    def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
-        """Return up to `most` dead letters that are not copied to the dead-letter topic yet, ascending from an offset.
-
-        Offsets in `without` are skipped.
-        """
-        found: list[int] = []
-        for page in self.offsets.pages():
-            before = max(0, first - page * PAGE)
-            bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
-            found += islice(members(page, bits >> before << before), most - len(found))
-            if len(found) == most:
-                break
-        return found
-
-    def remove(self, offset: int) -> None:
-        self.offsets.discard(offset)
-        self.routed.discard(offset)
-        self.changed.add(offset)
-        number = self._cause[offset]
-        self._uses[number] -= 1
-        if not self._uses[number]:
-            del self._uses[number], self._numbers[self._texts.pop(number)]
-        page = offset >> SHIFT
-        if not self.offsets.part(page << SHIFT, WIDTH):
-            for column in (self._cause, self._log_tick, self._wall_ms):
-                column.pages.pop(page, None)
-
-    def encode(self, offset: int) -> bytes | None:
-        """Encode a dead letter's state for storage, or return None if the record is not a dead letter."""
-        if offset not in self.offsets:
-            return None
-        texts = self._texts[self._cause[offset]]
-        return _parked_row(*texts, self._log_tick[offset], self._wall_ms[offset], offset in self.routed)
-
-    @staticmethod
-    def decode(value: bytes) -> ParkedRecord:
-        """Decode the persisted state of a dead letter. Raises DecodeError if it is invalid."""
-        return from_message(ParkedRecord, queues_pb2.QueueParkedRow.FromString(value))
-
-
 # -- processed keys ----------------------------------------------------------------------------------------------------
 
 
@@ -291,6 +220,10 @@ class ProcessedKeys:
 
     def __len__(self) -> int:
         return len(self._known)
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self._known) * _KEY_BYTES
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._known
@@ -338,37 +271,3 @@ class ProcessedKeys:
         while len(self._order) > most:
             forgotten = self._known.pop(self._order.popleft())
             self.changed[forgotten.number] = None
-
-
-# -- held records ------------------------------------------------------------------------------------------------------
-
-
-class HeldRecords:
-    """Copies of unfinished queue records, kept outside the log so that retention can delete old parts of the log. All
-    queue groups of the partition share them.
-    """
-
-    def __init__(self) -> None:
-        self.records: dict[int, bytes] = {}
-        self.offsets = OffsetSet()
-        """The offsets of the held records."""
-        self.bytes = 0
-        """The total size of the held records."""
-        self.changed: set[int] = set()
-        self.closed: set[int] = set()
-        """Offsets that a group has closed, whose copies may no longer be needed."""
-
-    def __contains__(self, offset: int) -> bool:
-        return offset in self.records
-
-    def put(self, offset: int, record: bytes) -> None:
-        """Store a copy of a record outside the log. The record must not have such a copy already."""
-        self.records[offset] = record
-        self.offsets.add(offset)
-        self.bytes += len(record)
-        self.changed.add(offset)
-
-    def free(self, offset: int) -> None:
-        self.bytes -= len(self.records.pop(offset))
-        self.offsets.discard(offset)
-        self.changed.add(offset)

@@ -12,6 +12,10 @@ replica's stored rows can be compared with the result of a replay.
 | QUEUE_PARKED | offset | ``QueueParkedRow`` |
 | QUEUE_PROCESSED | number | ``QueueProcessedRow`` |
 | QUEUE_HELD | offset (no group) | the record |
+| QUEUE_PARKED_PAGE | page of 256 offsets | ``QueueParkedPageRow`` |
+| QUEUE_HELD_PAGE | page of 256 offsets (no group) | ``QueueHeldPageRow`` |
+
+Dead letters before the offset `paged_below` are stored in pages, and the others in a row each.
 """
 
 from __future__ import annotations
@@ -20,17 +24,30 @@ import struct
 from collections.abc import Iterator
 
 from raftmq.common.ids import LeaseId, QueueId
+from raftmq.core.partition.queues.dead_letters import Parked
 from raftmq.core.partition.queues.delivery_index import Moment
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Breaker, Lease, TokenBucket, to_bytes
 from raftmq.core.partition.queues.offset_set import WIDTH
-from raftmq.core.partition.queues.record_state import HeldRecords, ProcessedKeys
+from raftmq.core.partition.queues.record_state import SHIFT, ProcessedKeys
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.core.records.state_machine import StateKind
+from raftmq.core.records.state_machine import KeyRange, StateKind
 from raftmq.internal.v1 import queues_pb2
 
 _GROUP_KEY = struct.Struct(">Q")
 _KEY = struct.Struct(">QQ")
+
+_RANGE_ITEMS_MIN = 1_024
+_GROUP_KINDS = (
+    StateKind.QUEUE_GROUP,
+    StateKind.QUEUE_OPEN,
+    StateKind.QUEUE_LEASE,
+    StateKind.QUEUE_RECORDS,
+    StateKind.QUEUE_PARKED,
+    StateKind.QUEUE_PROCESSED,
+    StateKind.QUEUE_PARKED_PAGE,
+)
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 
@@ -39,7 +56,7 @@ def group_key(queue_id: QueueId) -> bytes:
     return _GROUP_KEY.pack(queue_id)
 
 
-def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
+def changed_rows(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iterator[StateRow]:
     """Yield the key-value pairs of persisted queue state that changed, in any order, and mark them as written."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.changed:
@@ -49,32 +66,51 @@ def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
         yield StateKind.QUEUE_LEASE, _KEY.pack(queue_id, lease_id), None if lease is None else lease.encode()
     for page in group.records.changed:
         yield StateKind.QUEUE_RECORDS, _KEY.pack(queue_id, page), group.records.encode(page)
-    for offset in group.parked.changed:
-        yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), group.parked.encode(offset)
+    if group.parked.changed:
+        yield from _changed_dead_letters(queue_id, group.parked, paged_below)
     for number, key in group.processed.changed.items():
         value = None if key is None else group.processed.encode(key)
         yield StateKind.QUEUE_PROCESSED, _KEY.pack(queue_id, number), value
     stored(group)
 
 
-def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes]]:
+def _changed_dead_letters(queue_id: QueueId, parked: Parked, paged_below: int) -> Iterator[StateRow]:
+    for offset in parked.obsolete:
+        yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), None
+    for offset in sorted(offset for offset in parked.changed if offset >= paged_below):
+        yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), parked.encode(offset)
+    for page in {offset >> SHIFT for offset in parked.changed if offset < paged_below}:
+        yield StateKind.QUEUE_PARKED_PAGE, _KEY.pack(queue_id, page), parked.encode_page(page)
+
+
+def key_ranges(queue_id: QueueId, group: QueueGroup) -> list[KeyRange]:
+    """Return ranges that cover all rows of a queue group, or none if it is small."""
+    changed = len(group.parked.changed) + len(group.leases.changed) + len(group.records.changed)
+    if len(group.open) + len(group.leases) + len(group.processed) + changed < _RANGE_ITEMS_MIN:
+        return []
+    return [KeyRange(kind, group_key(queue_id), group_key(QueueId(queue_id + 1))) for kind in _GROUP_KINDS]
+
+
+def all_keys(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iterator[tuple[StateKind, bytes]]:
     """Yield all storage keys of a queue group's persisted state, including keys that were written earlier and are no
     longer in use.
     """
     yield StateKind.QUEUE_GROUP, group_key(queue_id)
     leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
+    pages = [*parked.pages(), *(offset >> SHIFT for offset in parked.changed)]
     for kind, numbers, changed in (
         (StateKind.QUEUE_OPEN, group.open.pages(), group.open.changed),
         (StateKind.QUEUE_LEASE, [lease_id for lease_id, _ in leases], leases.changed),
         (StateKind.QUEUE_RECORDS, records.pages(), records.changed),
-        (StateKind.QUEUE_PARKED, parked.offsets, parked.changed),
+        (StateKind.QUEUE_PARKED, parked.offsets.offsets(paged_below), parked.changed),
+        (StateKind.QUEUE_PARKED_PAGE, [page for page in pages if page << SHIFT < paged_below], ()),
         (StateKind.QUEUE_PROCESSED, [number for number, _ in processed.items()], processed.changed),
     ):
         yield from ((kind, _KEY.pack(queue_id, number)) for number in numbers)
         yield from ((kind, _KEY.pack(queue_id, number)) for number in changed)
 
 
-def all_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes, bytes]]:
+def all_rows(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iterator[tuple[StateKind, bytes, bytes]]:
     """Yield the queue group's whole state as key-value pairs for storage, sorted by kind and key."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.pages():
@@ -87,16 +123,15 @@ def all_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, 
         value = group.records.encode(page)
         assert value is not None
         yield StateKind.QUEUE_RECORDS, _KEY.pack(queue_id, page), value
-    for offset in group.parked.offsets:
+    for offset in group.parked.offsets.offsets(paged_below):
         value = group.parked.encode(offset)
         assert value is not None
         yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), value
     for number, key in group.processed.items():
         yield StateKind.QUEUE_PROCESSED, _KEY.pack(queue_id, number), group.processed.encode(key)
-
-
-def held_key(offset: int) -> bytes:
-    return _GROUP_KEY.pack(offset)
+    for page in group.parked.pages():
+        if page << SHIFT < paged_below and (value := group.parked.encode_page(page)):
+            yield StateKind.QUEUE_PARKED_PAGE, _KEY.pack(queue_id, page), value
 
 
 def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
@@ -143,7 +178,9 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
         case StateKind.QUEUE_RECORDS:
             group.records.decode(number, value)
         case StateKind.QUEUE_PARKED:
-            group.parked.add(number, group.parked.decode(value))
+            group.parked.load(number, value)
+        case StateKind.QUEUE_PARKED_PAGE:
+            group.parked.load_page(number, value)
         case StateKind.QUEUE_PROCESSED:
             group.processed.restore(number, value)
         case _:
@@ -155,6 +192,7 @@ def stored(group: QueueGroup) -> None:
     for changed in (group.open.changed, group.leases.changed, group.records.changed, group.parked.changed):
         changed.clear()
     group.processed.changed.clear()
+    group.parked.obsolete.clear()
 
 
 def _encode_open(group: QueueGroup, page: int) -> bytes | None:

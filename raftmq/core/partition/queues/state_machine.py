@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import groupby, islice, takewhile
 from typing import NamedTuple
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
@@ -18,16 +20,22 @@ from raftmq.core.partition.queues.commands import (
     Settle,
 )
 from raftmq.core.partition.queues.delivery_state import GroupCounts, Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.invariants import check_group, check_numbers
 from raftmq.core.partition.queues.leases import Breaker
-from raftmq.core.partition.queues.record_state import HeldRecords
+from raftmq.core.partition.queues.offset_set import members
+from raftmq.core.partition.queues.record_state import WIDTH
 from raftmq.core.partition.queues.settings import QueueRetention
-from raftmq.core.records.state_machine import StateKind
+from raftmq.core.records.state_machine import KeyRange, StateKind
 
 DUE_MAX = 5_000
 """The maximum number of time-driven changes that one entry applies, plus at most one lease, since every replica applies
 them in one step. The leader proposes further entries for the rest. Never change it: all replicas must stop at the same
 record.
+"""
+PAGED_MAX, ORPHANS_MAX = 2_048, 1_024
+"""One entry stops moving dead letters and held records into pages at the first number, and frees at most the second
+number of orphans. Never change them: all replicas must stop at the same record.
 """
 _ALL = 1 << 62
 UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
@@ -66,10 +74,12 @@ class Queues:
         self.groups: dict[QueueId, QueueGroup] = {}
         self.held = HeldRecords()
         self._changed: set[QueueId] = set()
-        self._gone: dict[tuple[StateKind, bytes], None] = {}
-        """The row keys of removed groups. They are kept nearly in order, which makes a million of them much cheaper to
-        sort.
+        self.has_orphans = False
+        """Whether some held records may be open in no group, because their group was removed. With paged state, they
+        are freed over several entries.
         """
+        self._gone: list[tuple[QueueId, QueueGroup, int]] = []
+        """The removed groups whose rows have yet to be deleted, each with the `paged_below` of that time."""
         self._due: Due | None = None
         """The cached result of `due`, or None if it must be recomputed."""
         self._now = Now(0, 0)
@@ -92,6 +102,21 @@ class Queues:
             walls = [wall for group in groups if (wall := group.next_wall()) is not None]
             self._due = Due(min(ticks, default=None), min(walls, default=None))
         return self._due
+
+    @property
+    def paged_below(self) -> int:
+        """The offset before which dead letters and held records are stored in pages, or 0 if the state is not paged."""
+        return self.held.paged_below
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.held.memory_bytes + sum(group.memory_bytes for group in self.groups.values())
+
+    def needs_paging(self, at_least: int) -> bool:
+        """Return whether `page` has work left, or would have `at_least` records to begin with."""
+        if self.paged_below:
+            return self.paged_below < _ALL or self.has_orphans
+        return len(self.held.offsets) + sum(len(group.parked.offsets) for group in self.groups.values()) >= at_least
 
     def depth(self, queue_id: QueueId) -> GroupCounts:
         return GroupCounts.of(self.groups[queue_id])
@@ -171,7 +196,7 @@ class Queues:
         """Check the invariants of every queue group and raise AssertionError if one fails. For tests and simulation."""
         for queue_id in sorted(self.groups):
             check_group(self.groups[queue_id], now)
-        for offset in self.held.records:
+        for offset in () if self.has_orphans else self.held.offsets:
             assert self._is_open(offset), f"offset {offset} is held, and open in no group"
 
     # -- entries ---------------------------------------------------------------------------------------------------
@@ -204,7 +229,26 @@ class Queues:
         )
         self._due = None
         self._free()
+        if self.has_orphans and any(isinstance(op, commands.Remove | commands.Seek) for op in command.ops):
+            self._free_orphans()
         return answers
+
+    def page(self) -> None:
+        """Store the next dead letters and held records in pages, and free the next orphans."""
+        sets = [self.held.offsets, *(group.parked.offsets for group in self.groups.values())]
+        first, below, count = self.paged_below, _ALL, 0
+        for part, _ in groupby(merge(*(offsets.parts(WIDTH, first) for offsets in sets))):
+            if count >= PAGED_MAX:
+                below = part
+                break
+            count += sum(offsets.part(part, WIDTH).bit_count() for offsets in sets)
+        held, *parked = (list(takewhile(below.__gt__, offsets.offsets(first))) for offsets in sets)
+        self.held.page(below, held)
+        for (queue_id, group), offsets in zip(self.groups.items(), parked, strict=True):
+            group.parked.replace_rows(first, below, offsets)
+            self._changed.add(queue_id)
+        if self.has_orphans:
+            self._free_orphans()
 
     def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
         """Acknowledge the queue records that a transaction consumed if it committed, or release them if it aborted. The
@@ -247,53 +291,58 @@ class Queues:
 
     # -- rows ------------------------------------------------------------------------------------------------------
 
+    def take_ranges(self) -> list[KeyRange]:
+        """Return the key ranges of large groups that were removed. `take_rows` then leaves their keys out."""
+        if not self._gone:
+            return []
+        found = [(gone, state_codec.key_ranges(*gone[:2])) for gone in self._gone]
+        self._gone = [gone for gone, ranges in found if not ranges]
+        return [one for _, ranges in found for one in ranges]
+
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         """Return the key-value pairs of persisted queue state that changed since the last call, sorted by
         kind and key.
         """
-        if not (self._changed or self._gone or self.held.changed):
+        if not (self._changed or self._gone or self.held.is_changed):
             return []
-        changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
+        changed: dict[tuple[StateKind, bytes], bytes | None] = {}
+        for gone in self._gone:
+            changed.update(dict.fromkeys(state_codec.all_keys(*gone)))
         for queue_id in sorted(self._changed):
-            for kind, key, value in state_codec.changed_rows(queue_id, self.groups[queue_id]):
+            for kind, key, value in state_codec.changed_rows(queue_id, self.groups[queue_id], self.paged_below):
                 changed[kind, key] = value
-        for offset in self.held.changed:
-            changed[StateKind.QUEUE_HELD, state_codec.held_key(offset)] = self.held.records.get(offset)
+        for kind, key, value in self.held.take_rows() if self.held.is_changed else ():
+            changed[kind, key] = value
         self._changed.clear()
         self._gone.clear()
-        self.held.changed.clear()
         return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return the state of all queue groups as key-value pairs for storage, sorted by kind and key."""
-        found = [
-            row for queue_id in sorted(self.groups) for row in state_codec.all_rows(queue_id, self.groups[queue_id])
-        ]
-        found += [(StateKind.QUEUE_HELD, state_codec.held_key(at), record) for at, record in self.held.records.items()]
+        """Return the state of all queue groups as key-value pairs for storage, sorted by kind and key. Held records
+        that are kept only on disk are left out.
+        """
+        found = list(self.held.all_rows())
+        for queue_id, group in self.groups.items():
+            found += state_codec.all_rows(queue_id, group, self.paged_below)
         return sorted(found)
 
-    def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
-        """Rebuild all queue groups from their persisted key-value pairs. The caller reports any decoding error as
-        CorruptState.
-        """
-        others: list[tuple[StateKind, bytes, bytes]] = []
-        for kind, key, value in sorted(stored, key=lambda row: row[:2]):
-            if kind is StateKind.QUEUE_GROUP:
-                (number,) = struct.unpack(">Q", key)
-                self.groups[QueueId(number)] = state_codec.restore_group(value, self.held)
-            elif kind is StateKind.QUEUE_HELD:
-                (number,) = struct.unpack(">Q", key)
-                self.held.put(number, value)
-            else:
-                others.append((kind, key, value))
-        for kind, key, value in others:
+    def load(self, kind: StateKind, key: bytes, value: bytes) -> None:
+        """Restore the next row, in order of kind and key. The caller reports any error as CorruptState."""
+        if kind is StateKind.QUEUE_GROUP:
+            (number,) = struct.unpack(">Q", key)
+            self.groups[QueueId(number)] = state_codec.restore_group(value, self.held)
+        elif kind in (StateKind.QUEUE_HELD, StateKind.QUEUE_HELD_PAGE):
+            self.held.load(kind, key, value)
+        else:
             state_codec.restore_row(self.groups, kind, key, value)
+
+    def finish_loading(self, now: Now) -> Iterator[None]:
+        """Build the indexes of the loaded groups, yielding after each slice of work."""
         self._now = now
         for group in self.groups.values():
-            group.reindex(now)
+            yield from group.reindex_in_steps(now)
             check_numbers(group)
             state_codec.stored(group)
-        self.held.changed.clear()
 
     # -- within ----------------------------------------------------------------------------------------------------
 
@@ -368,8 +417,11 @@ class Queues:
                 raise AssertionError(f"this operation does not apply to a queue group: {op}")
 
     def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
-        self._gone.update(dict.fromkeys(state_codec.all_keys(queue_id, group)))
-        self.held.closed.update(offset for offset in self.held.records if offset in group.open)
+        self._gone.append((queue_id, group, self.paged_below))
+        if self.paged_below:
+            self.has_orphans = bool(self.held.offsets)
+        else:
+            self.held.closed.update(offset for offset in self.held.records if offset in group.open)
         self._changed.discard(queue_id)
         del self.groups[queue_id]
 
@@ -401,6 +453,19 @@ class Queues:
                 self.held.free(offset)
         self.held.closed.clear()
 
+    def _free_orphans(self) -> None:
+        found = list(islice(self._orphans(), ORPHANS_MAX + 1))
+        for offset in found[:ORPHANS_MAX]:
+            self.held.free(offset)
+        self.has_orphans = len(found) > ORPHANS_MAX
+
+    def _orphans(self) -> Iterator[int]:
+        for number in self.held.offsets.pages():
+            bits = self.held.offsets.page(number)
+            for group in self.groups.values():
+                bits &= ~group.open.page(number)
+            yield from members(number, bits)
+
     def _is_open(self, offset: int) -> bool:
         return any(offset in group.open for group in self.groups.values())
 
@@ -413,12 +478,8 @@ class Queues:
         and dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return
         the next offset to enqueue.
         """
-        lowest = [
-            offset
-            for offsets in (group.dispatch.ready, group.waiting)
-            for offset in _first_not_held(offsets, group.frontier, 1, self.held)
-        ]
-        return min([group.frontier, *lowest])
+        ready, waiting, held = group.dispatch.ready, group.waiting, self.held.offsets
+        return min(next(offsets.without(held), group.frontier) for offsets in (ready, waiting))
 
 
 def _first_not_held(offsets: Iterable[int], below: int, most: int, held: HeldRecords) -> Iterator[int]:

@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from raftmq.core.metadata.image import PartitionRecord
+from raftmq.core.partition.queues.dead_letters import ParkedRecord
 from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
-from raftmq.core.partition.queues.record_state import ParkedRecord
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher

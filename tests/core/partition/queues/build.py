@@ -28,6 +28,7 @@ from raftmq.core.partition.queues.commands import (
     Status,
 )
 from raftmq.core.partition.queues.delivery_state import OPEN_STATES, TRANSITIONS, Now, QueueGroup, RecordState
+from raftmq.core.partition.queues.held_records import held_key
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
@@ -38,6 +39,7 @@ from tests.support.partition.partition_machine import LogBuilder
 
 GROUP = QueueId(7)
 SECRET = bytes(range(16))
+_PAGE = commands.encode(commands.PageCommand())
 
 
 class Partition:
@@ -148,16 +150,29 @@ class Partition:
 
     def flush(self) -> None:
         """Write what has changed."""
+        for kind, begin, end in self.machine.take_ranges():
+            self.disk = {key: value for key, value in self.disk.items() if not (kind, begin) <= key < (kind, end)}
         for kind, key, value in self.machine.take_rows():
             if value is None:
                 self.disk.pop((kind, key), None)
             else:
                 self.disk[kind, key] = value
 
+    def page(self) -> None:
+        """Apply one command that moves state into pages."""
+        self.machine.apply(self.log.entry(EntryKind.COMMAND, inline=_PAGE, version=commands.PAGE_VERSION))
+
     def restart(self) -> None:
         """Go on from what is on disk, which must lead to the same state."""
         self.flush()
-        assert [(kind, key, value) for (kind, key), value in sorted(self.disk.items())] == self.machine.all_rows()
+        held = self.machine.queues.held
+        assert [key for kind, key in sorted(self.disk) if kind is StateKind.QUEUE_HELD] == [
+            *map(held_key, held.offsets)
+        ]
+        loaded = [
+            (*key, value) for key, value in sorted(self.disk.items()) if key[1] >= self.machine.loaded_from(key[0])
+        ]
+        assert loaded == self.machine.all_rows()
         self.machine = restarted(self.machine, [(kind, key, value) for (kind, key), value in self.disk.items()])
         self.machine.queues.check(self.now)
         assert self.machine.take_rows() == []

@@ -297,16 +297,3 @@ def test_a_trim_takes_millions_that_nobody_has_had_without_a_list_of_them() -> N
     group = queues.groups[GROUP]
     assert list(group.open) == [0, 1, 2, *range(count - 5, count)]
     assert group.counters[QueueCounter.SKIPPED] == group.closed == count - 8
-
-
-def test_what_is_removed_of_a_group_is_in_order_already() -> None:
-    """With 300,000 dead letters it took seconds to sort, on all replicas at once."""
-    partition = Partition(QueueSettings(), records=600)
-    lease = partition.grant(600)
-    partition.settle(lease.lease, SettleKind.PARK, *lease.offsets)
-    partition.flush()
-    partition.ask(Seek(GROUP, Offset(0)))
-    gone = list(partition.machine.queues._gone)
-    assert len(gone) > 600
-    assert gone == sorted(gone)
-    partition.restart()
