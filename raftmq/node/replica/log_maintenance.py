@@ -146,6 +146,8 @@ class LogMaintenance:
         self._retention: dict[GroupId, Retention] = {}
         self.changed_queues: set[GroupId] = set()
         """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
+        self.changed_states: set[GroupId] = set()
+        """Groups whose state was flushed or removed. ``StateUpkeep`` empties this set."""
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
@@ -235,6 +237,7 @@ class LogMaintenance:
     def dropped(self, group_id: GroupId) -> None:
         for known in (self._unflushed, self._unset, self.changed_queues):
             known.discard(group_id)
+        self.changed_states.add(group_id)
         self._prepared.pop(group_id, None)
         self.tails.forget(group_id)
 
@@ -270,6 +273,7 @@ class LogMaintenance:
         outbox = RoundOutput(0)
         for group_id in sorted(self._unflushed):
             self._hosted[group_id].flush(outbox)
+        self.changed_states |= self._unflushed
         self._unflushed.clear()
         return outbox.round.ops
 

@@ -8,6 +8,7 @@ reports which rounds have become durable.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from itertools import islice
@@ -174,6 +175,8 @@ class ReplicaManager:
         self._outbox = RoundOutput(1, self._links)
         """The next round, with the writes queued for it. They stay in order, because each row is derived from the one
         before."""
+        self._unreported: deque[Round] = deque()
+        """The rounds that were handed to the driver and are not reported as persisted yet."""
         rows = store.replicas()
         self._next_generation = next_generation(rows)
         self.tombstones = ReplicaTombstones(store, self)
@@ -322,6 +325,10 @@ class ReplicaManager:
             pending.written += (written,)
         self._wake()
 
+    def queued_ops(self) -> list[WriteOp]:
+        """Return, in order, the writes that may not have reached the store yet. Do not call this during a round."""
+        return [op for made in (*self._unreported, self._outbox.round) for op in made.ops]
+
     def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
         """Add a key and value that belong to the node, not to a replica, to the next disk write. ``durable`` is called
         once the write is synced.
@@ -361,12 +368,17 @@ class ReplicaManager:
             notices = self._leading.take_notices()
             for node in self.heartbeats.nodes:
                 self._transport.send(node, Channel.RAFT, notices)
-        return (None if outbox.round.is_empty else outbox.round), outbox.reads
+        if outbox.round.is_empty:
+            return None, outbox.reads
+        self._unreported.append(outbox.round)
+        return outbox.round, outbox.reads
 
     def persisted(self, done: Round) -> None:
         """Report that the batch of disk writes `done` and all earlier ones are on disk, and synced if they had to be.
         This sends the Raft replies that waited for them.
         """
+        while self._unreported and self._unreported[0].number <= done.number:
+            self._unreported.popleft()
         generations: dict[GroupId, Generation] = {}
         replicas: list[Replica] = []
         for mark in done.marks:

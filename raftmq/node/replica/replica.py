@@ -16,13 +16,14 @@ here, because it stops the whole node.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
+from raftmq.core.partition.commands import PAGE_VERSION
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -38,7 +39,6 @@ from raftmq.node.io_interfaces import (
     PutEntries,
     PutHeld,
     PutReplica,
-    PutState,
     ReplicaRow,
     StorageError,
     Store,
@@ -58,6 +58,7 @@ from raftmq.node.replica.stored_metadata import (
     row_after_ready,
     trimmed_row,
 )
+from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
 
 if TYPE_CHECKING:
     from raftmq.node.replica.compaction.segment import Slice
@@ -332,7 +333,7 @@ class Replica:
 
         This is safe if the Raft core has no pending output: the entry cache then holds exactly the core's log. With
         pending output, a truncation may still have to be made, so the entries are left to ``advance``. So are entries
-        that must first be read from disk. Applying writes nothing, because derived state is written later.
+        that must first be read from disk. Derived state is written in a later round.
         """
         node = self.node
         if node.commit_index == self._commit_seen or node.has_ready() or self.is_out_of_service:
@@ -454,9 +455,13 @@ class Replica:
         return max(self.row.commit_index, min(committed, self.machine.applied_index))
 
     def _put_rows(self, outbox: RoundOutput) -> None:
-        outbox.round.ops.extend(
-            PutState(self.generation, kind, key, value) for kind, key, value in self.machine.take_rows()
-        )
+        outbox.round.ops += take_state_ops(self.machine, self.generation)
+
+    def open_state(self) -> Iterator[StateRow]:
+        """Return the rows of the state machine as of now, to be read from disk later. Raises StorageError."""
+        if ops := take_state_ops(self.machine, self.generation):
+            self._owner.write(ops)
+        return QueuedState(self._owner.queued_ops(), self.generation).open_rows(self._store)
 
     def flush(self, outbox: RoundOutput) -> None:
         """Write the state machine's state, the log's summary and the commit index to disk even without new entries, so
@@ -540,7 +545,7 @@ class Replica:
 
     def install(self, snapshot: IncomingSnapshot) -> None:
         """Schedule the replacement of this replica's data with `snapshot`, if it is still needed. The snapshot's log
-        must already be on disk; only its state machine state remains to be written.
+        and state must already be written.
         """
         self._snapshot = snapshot
 
@@ -605,6 +610,10 @@ class Replica:
                 break
             result = machine.apply(entry)
             self.extents.add(entry)
+            if entry.version == PAGE_VERSION:  # one such entry, with the rows that it changes, is enough for a round
+                self._put_rows(outbox)
+                self._owner.touch(self.id)
+                until = index
             if index in self.commands:
                 term, done = self.commands.pop(index)
                 done(

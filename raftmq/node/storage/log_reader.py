@@ -56,7 +56,9 @@ class StoredLogs:
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._database.cursor(Family.STATE, *state_range(generation, kind, begin, end))
-        return self._released(rows, ((state_suffix(key, generation, kind), value) for key, value in rows))
+        # The cursor goes with its last reference. The garbage collector may end an abandoned snapshot transfer on a
+        # thread that holds the database's lock, where ``release`` would wait forever.
+        return ((state_suffix(key, generation, kind), value) for key, value in rows)
 
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.STATE, [state_key(generation, kind, key) for key in keys])

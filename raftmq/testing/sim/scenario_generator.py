@@ -15,6 +15,7 @@ from random import Random
 
 from raftmq.client.types import Acks
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.node.controller.metadata_log_truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim import queue_workload
@@ -117,6 +118,8 @@ class Plan:
     depth: DepthPlan | None = None
     transactions: TransactionPlan | None = None
     compaction: CompactionPlan | None = None
+    paged_from: int = PAGE_IDS
+    """The number of ids or dead letters at which a partition moves its state into pages."""
     metadata_log_bytes: int = LOG_BYTES_MAX
     """The size at which the metadata log is truncated."""
     metadata_held_bytes: int = HELD_BYTES_MAX
@@ -137,6 +140,7 @@ class Plan:
         """Apply this simulation's settings to a node that is about to start."""
         truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
+        node_core.state_upkeep.paged_from = self.paged_from
         self.retention.tune(node_core)
         if self.segments is not None:
             self.segments.tune(node_core)
@@ -222,6 +226,7 @@ def draw(seed: int) -> Plan:
     plan.receive_streams = bool(plan.queues) and Random(f"receive streams {seed}").random() < RECEIVE_STREAMS_SHARE
     _truncate_metadata(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
+    plan.paged_from = Random(f"paging {seed}").choice((1, 1, 5, PAGE_IDS))
     return plan
 
 
