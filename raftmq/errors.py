@@ -425,7 +425,9 @@ class QuotaExceeded(Exhausted):
 class MemoryPressure(Exhausted):
     """The node has no memory for the request.
 
-    Metadata has the bytes that requests have ``used``, the bytes that they are ``allowed``, and the ``limit``.
+    Metadata has the bytes that requests have ``used``, the bytes that they are ``allowed``, and the ``limit``. If
+    the state of partitions has filled the memory, it has the bytes of all ``state`` and of this ``partition`` instead
+    of the first two.
     """
 
     reason = "MEMORY_PRESSURE"

@@ -231,7 +231,7 @@ class Limits(Model):
     queue_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
     """The cache of decoded queue messages."""
     queue_held_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
-    """Each partition's memory for leased, delayed and dead-lettered records that outlive retention. When it is full,
+    """Each partition's space for leased, delayed and dead-lettered records that outlive retention. When it is full,
     retention pauses."""
     temporary_queue_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
     """A node's memory for transient AMQP queues. When it is full, their publishers are blocked."""

@@ -98,6 +98,7 @@ from raftmq.node.replica.scrubber import Scrubber
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
+from raftmq.node.replica.state_upkeep import StateUpkeep
 
 _log = structlog.get_logger(__name__)
 
@@ -230,6 +231,7 @@ class NodeCore(ReplicaEvents):
         )
         self.queues = LocalQueues(local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes)
         self._queue_maintenance = QueueMaintenance(self.queues, replicas, self._queue_groups, limits.queue_held_bytes)
+        self.state_upkeep = StateUpkeep(replicas, local_partitions.budget, clock, lambda: self._image.cluster_version)
 
         # Controller: the cluster's metadata, its nodes, and the operations that move replicas.
         controller = self.controller = Controller(cluster, formation.cluster_id, local_partitions, forward)
@@ -390,6 +392,7 @@ class NodeCore(ReplicaEvents):
             self.transactions,
             self.lag,
             self._queue_maintenance,
+            self.state_upkeep,
             self.cleaner,
             self._expiry,
             quorum_watch,

@@ -6,10 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.state_machine import StateKind
+from raftmq.node.io_interfaces import DropState
+from raftmq.node.replica import state_upkeep
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from tests.mutants.table import Patch, mutant
 
@@ -20,10 +23,8 @@ TESTS = "tests/node/replica/test_snapshots.py"
 @mutant(AREA, TESTS, "test_what_producers_have_sent_is_known_afterwards")
 def producers_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot does not say which batches producers have sent: they are stored again when they come again."""
-    rows = PartitionMachine.all_rows
-    patch.setattr(
-        PartitionMachine, "all_rows", lambda self: [row for row in rows(self) if row[0] != StateKind.PRODUCER]
-    )
+    rows = Replica.open_state
+    patch.setattr(Replica, "open_state", lambda self: (row for row in rows(self) if row[0] != StateKind.PRODUCER))
 
 
 @mutant(
@@ -58,3 +59,27 @@ def members_of_before_the_snapshot(patch: Patch) -> None:
 def snapshot_goes_back(patch: Patch) -> None:
     """A snapshot that is older than what a replica has committed takes its place."""
     patch.setattr(Core, "wants_snapshot", lambda self, meta: True)
+
+
+LARGE_STATE = "tests/node/replica/test_large_state.py"
+
+
+@mutant(AREA, LARGE_STATE, "test_a_backup_has_the_state_at_its_index_with_the_records_that_are_only_on_disk")
+def queued_rows_missing_from_the_snapshot(patch: Patch) -> None:
+    """A snapshot has the state that is on disk, without the rows that are still queued."""
+    patch.setattr(ReplicaManager, "queued_ops", lambda self: [])
+
+
+@mutant(AREA, LARGE_STATE, "test_state_is_paged_only_once_the_cluster_version_allows_it")
+def state_paged_before_the_upgrade(patch: Patch) -> None:
+    """A leader moves state into pages while nodes of the previous release may still have to read it."""
+    patch.setattr(state_upkeep, "PAGED_STATE", 0)
+
+
+@mutant(AREA, TESTS, "test_the_state_of_an_interrupted_stream_is_discarded")
+def interrupted_state_kept(patch: Patch) -> None:
+    """The rows of an interrupted stream stay on disk beside those of the stream that resumes it."""
+    take = IncomingSnapshot.take
+    patch.setattr(
+        IncomingSnapshot, "take", lambda self, part: [op for op in take(self, part) if not isinstance(op, DropState)]
+    )

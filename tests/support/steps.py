@@ -85,3 +85,52 @@ def describe(calls: list[TracedCall]) -> str:
     trace = [f"{' ' * call.depth}{call.function} {call.steps}" for call in calls]
     largest = sorted(by_function.items(), key=lambda item: -item[1])[:30]
     return "\n".join([*trace, "", *(f"{steps:6} {name}" for name, steps in largest)])
+
+
+class LongestStep:
+    """Counts the lines that production code executes between two returns to the simulator, and keeps the maximum."""
+
+    def __init__(self) -> None:
+        self.lines = 0
+        self.function = ""
+        """The function with which the longest step began."""
+        self._current = self._depth = 0
+        self._is_checking = False
+
+    def on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        if self._is_checking:
+            return None
+        file = frame.f_code.co_filename
+        if file.startswith(_CHECKS):
+            self._is_checking, frame.f_trace_lines = True, False
+            return self._on_check_event
+        if not file.startswith(_PACKAGE) or file.startswith(_SIMULATED):
+            return None
+        self._depth += 1
+        return self._on_event
+
+    def _on_check_event(self, _frame: FrameType, event: str, _argument: object) -> Any:
+        self._is_checking = event != "return"
+        return self._on_check_event
+
+    def _on_event(self, frame: FrameType, event: str, _argument: object) -> Any:
+        if event == "line":
+            self._current += 1
+        elif event == "return":
+            self._depth -= 1
+            if not self._depth:
+                if self._current > self.lines:
+                    self.lines, self.function = self._current, frame.f_code.co_qualname
+                self._current = 0
+        return self._on_event
+
+
+@contextmanager
+def longest_step() -> Iterator[LongestStep]:
+    """Measure the longest uninterrupted run of production code during a block."""
+    longest, before = LongestStep(), sys.gettrace()
+    sys.settrace(longest.on_call)
+    try:
+        yield longest
+    finally:
+        sys.settrace(before)

@@ -53,6 +53,8 @@ class MetadataLog:
     def __init__(self) -> None:
         self._machine = MetadataMachine()
         self.end: LogEntry | None = None
+        self.state_ops: list[WriteOp] = []
+        """The writes that restore the state of `snapshot`."""
         self.snapshot: IncomingSnapshot | None = None
         """The snapshot that the file starts with, if any."""
         self._snapshot_end: SnapshotEnd | None = None
@@ -83,10 +85,12 @@ class MetadataLog:
             raise CorruptEntry("the snapshot has a second header")
         if isinstance(part, SnapshotEnd):
             self._snapshot_end = part  # It can only be checked after the entries.
+        elif isinstance(part, SnapshotState):
+            self.state_ops += snapshot.take(part)
         else:
             snapshot.take(part)
         if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
-            snapshot.take(self._snapshot_end)
+            snapshot.take_end(self._snapshot_end)
             assert isinstance(snapshot.machine, MetadataMachine)
             self._machine, self.end = snapshot.machine, snapshot.end
 
@@ -209,8 +213,8 @@ class PartitionParts:
         return self.snapshot.machine if self._held.tail is None else read_machine(self._directory, self._held)
 
     def entries(self) -> Iterator[list[WriteOp]]:
-        """Yield the storage writes that restore this partition's compacted segment and log, one part of the backup file
-        at a time. After the last part, the whole partition has been checked.
+        """Yield the storage writes that restore this partition's compacted segment, log and state, one part of the
+        backup file at a time. After the last part, the whole partition has been checked.
         """
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
@@ -218,10 +222,12 @@ class PartitionParts:
             with _naming(self._name):
                 ops = self.snapshot.take(part)
             yield ops
+        for state in self._state:
+            with _naming(self._name):
+                ops = self.snapshot.take(state)
+            yield ops
         with _naming(self._name):
-            for state in self._state:
-                self.snapshot.take(state)
-            self.snapshot.take(self._end)
+            self.snapshot.take_end(self._end)
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:

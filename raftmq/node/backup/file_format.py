@@ -43,12 +43,15 @@ COMPACTED_FORMAT = 3
 """The format of a manifest with compacted partitions."""
 CUT_FORMAT = 4
 """The format of a manifest with a consistent cut or a metadata snapshot. Releases that know neither reject it."""
+PAGED_FORMAT = 5
+"""The format of a manifest with paged state, which earlier releases would take for damage."""
 _OPTIONAL = {
     "missing": INCOMPLETE_FORMAT,
     "has_bases": COMPACTED_FORMAT,
     "has_consistent_cut": CUT_FORMAT,
     "tails": CUT_FORMAT,
     "has_metadata_snapshot": CUT_FORMAT,
+    "has_paged_state": PAGED_FORMAT,
 }
 """The fields of a manifest that are left out while they are empty, and the format that each one needs otherwise."""
 MANIFEST = "manifest.json"
@@ -122,6 +125,8 @@ class Manifest:
     """The tail files, sorted by group. `last_index` is the cut; entries after it are ignored."""
     has_metadata_snapshot: bool = False
     """Whether the metadata file starts with a snapshot."""
+    has_paged_state: bool = False
+    """Whether the state of some partition has pages of message ids, dead letters or held records."""
 
     @property
     def size(self) -> int:
@@ -144,7 +149,7 @@ class Manifest:
             checksum, found = content.pop("checksum"), content.pop("format")
             if found not in (FORMAT, *_OPTIONAL.values()):
                 raise NoBackup(
-                    f"the backup has format {found!r}, but this release reads up to {CUT_FORMAT}: use the release "
+                    f"the backup has format {found!r}, but this release reads up to {PAGED_FORMAT}: use the release "
                     "that created it"
                 )
             if checksum != _checksum({"format": found, **content}):

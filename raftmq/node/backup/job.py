@@ -27,7 +27,7 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.log_entry import CorruptEntry, chain_follows
-from raftmq.core.records.state_machine import PoisonEntry, TopicKind
+from raftmq.core.records.state_machine import PAGED_KINDS, PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.backup import file_format
@@ -43,7 +43,7 @@ from raftmq.node.io_interfaces import (
     SnapshotSegment,
     SnapshotState,
 )
-from raftmq.node.replica.snapshots.capture import StateRow, digest
+from raftmq.node.replica.snapshots.capture import StateDigest
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part
@@ -138,6 +138,7 @@ class BackupJob:
     on_progress: Callable[[BackupProgress], None] = lambda _: None
     progress: BackupProgress = field(default_factory=BackupProgress)
     _metadata: MetadataLog = field(default_factory=MetadataLog)
+    _has_paged_state: bool = False
     _cut_ms: int = 0
     _cut: ConsistentCut = field(default_factory=ConsistentCut)
 
@@ -178,6 +179,7 @@ class BackupJob:
             has_consistent_cut=self._cut.has_transactions and _has_all_coordinators(wanted),
             tails=self._finish_tails(wanted),
             has_metadata_snapshot=self._metadata.snapshot is not None,
+            has_paged_state=self._has_paged_state,
         )
         file_format.end(self.directory, manifest)
         return manifest
@@ -298,7 +300,7 @@ class BackupJob:
         one.tail = one.tail_file = None
         head: SnapshotHead | None = None
         end: SnapshotEnd | None = None
-        rows: list[StateRow] = []
+        digest = StateDigest()
         log: IncomingSnapshot | None = None
         async for data in self.source.read_state(group, least, node):
             match part := _decoded(data):
@@ -308,12 +310,13 @@ class BackupJob:
                 case SnapshotSegment() | SnapshotEntries() if log is not None:
                     _checked(log, part)
                 case SnapshotState():
-                    rows.extend(part.rows)
+                    digest.add(part.rows)
+                    self._has_paged_state |= any(kind in PAGED_KINDS for kind, _, _ in part.rows)
                 case SnapshotEnd():
                     end = part
             file.append([part])
             self._read_bytes(len(data))
-        if head is None or end is None or head.meta.index < least or digest(rows) != end.digest:
+        if head is None or end is None or head.meta.index < least or digest.value != end.digest:
             raise Unavailable(f"node {node} sent an incomplete snapshot")
         self.progress.states += one.head is None
         one.file, one.head = file, head

@@ -7,15 +7,16 @@ acknowledged yet. The backup contains the log of this disk up to its end, unackn
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import SnapshotMeta
 from raftmq.core.records.compacted_segment import ROW
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.state_machine_factory import machine_of
+from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.errors import UnknownPartition
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.io_interfaces import (
@@ -23,13 +24,14 @@ from raftmq.node.io_interfaces import (
     SnapshotEntries,
     SnapshotHead,
     SnapshotSegment,
-    StateKind,
     StorageRefused,
     StoreReader,
 )
 from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
+from raftmq.node.replica.state_loading import load_machine
+from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
 from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import Family, node_key
 from raftmq.node.storage.log_reader import StoredLogs
@@ -75,10 +77,7 @@ class DiskSource:
         """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
         For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._row(group_id)
-        end, machine = self._end(row), machine_of(row.group, row.kind)
-        machine.restore(
-            [(kind, key, value) for kind in StateKind for key, value in self._logs.state(row.generation, kind)]
-        )
+        end, machine = self._end(row), load_machine(row, self._logs)
         for entry in self._logs.scan_headers(row.generation, LogIndex(machine.applied_index + 1)):
             machine.apply(entry)
         _, membership = row.memberships[-1]
@@ -86,7 +85,7 @@ class DiskSource:
         (base,) = self._logs.held_values(row.generation, [ROW])
         head = SnapshotHead(meta, end.chain, row.raft_start, row.anchor, row.raft_start, base or b"")
         yield encode_part(head).SerializeToString()
-        for part in OutgoingSnapshot(row.generation, head, machine.all_rows()).ending():
+        for part in OutgoingSnapshot(row.generation, head, self._rows_of(machine, row)).ending():
             yield encode_part(part).SerializeToString()
         if base is None and group_id != CONTROLLER_GROUP:
             return
@@ -101,6 +100,12 @@ class DiskSource:
 
     async def learn(self, node_ids: Sequence[int]) -> None:
         """Do nothing. A stopped node's disk is the only source, so there are no other nodes to look up."""
+
+    def _rows_of(self, machine: AnyMachine, row: ReplicaRow) -> Iterable[StateRow]:
+        """Return all rows of a machine that was loaded from this disk, including those that it left there."""
+        if isinstance(machine, MetadataMachine):
+            return machine.all_rows()
+        return QueuedState(take_state_ops(machine, row.generation), row.generation).open_rows(self._logs)
 
     def _row(self, group_id: int) -> ReplicaRow:
         row = self._rows.get(GroupId(group_id))

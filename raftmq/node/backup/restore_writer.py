@@ -188,7 +188,7 @@ def fill(
         adapt(log, machine, ends, plan.transactions, partition.key)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
         row = _row(snapshot.row(old), configured, members, log)
-        writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.state_ops(), PutReplica(row)])
+        writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.last_ops(), PutReplica(row)])
     writer.write([PutNode(FORMATION_KEY, plan.formation.encode())])
     store.sync()
     return held, writer.bytes
@@ -221,7 +221,7 @@ def _write_metadata(writer: BulkWriter, backup: Backup, plan: RestorePlan) -> No
     row = ReplicaRow(CONTROLLER_GROUP, generation, HardState(), (), kind=TopicKind.RECORDS)
     if (snapshot := backup.metadata.snapshot) is not None:
         row = snapshot.row(row)
-        writer.write(snapshot.state_ops())
+        writer.write(backup.metadata.state_ops)
     writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(row, configured, plan.controller, log))])
 
 

@@ -217,6 +217,8 @@ class LocalPartitions(PartitionReader):
         return PendingAppend(request, arrived, deadline, ended)
 
     def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend, now: Tick) -> None:
+        if self.budget.is_full:
+            self.budget.check_state(leader.growing_state_bytes(append.request, now, self._clock.wall_ms()))
         room = self.backpressure.room(group_id, append.request, now) if append.request.limits.is_bounded else None
         if leader.append(append, now, self._clock.wall_ms(), room):
             self.replicas.touch(group_id)

@@ -125,7 +125,7 @@ class PartitionReader:
     def __init__(self, replicas: ReplicaManager, reader: LogReader, clock: Clock) -> None:
         self.replicas = replicas
         self.traffic = Traffic()
-        self._reader = reader
+        self.reader = reader
         self._clock = clock
         self._waits: dict[asyncio.Timeout, GroupId] = {}
         """The timeouts of the calls that are waiting for records."""
@@ -285,14 +285,14 @@ class PartitionReader:
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             try:
                 if not replica.is_compacted:
-                    batches = await self._reader.read_batches(generation, offset, end, max_bytes)
+                    batches = await self.reader.read_batches(generation, offset, end, max_bytes)
                     return _Part.of(batches, offset, began, aborted)
                 compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
                 work = partial(
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
                     term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
                 )  # fmt: skip
-                found = await self._reader.read(work, generation, f"the records at offset {offset}")
+                found = await self.reader.read(work, generation, f"the records at offset {offset}")
                 return _Part(found.batches, found.next_offset, began, aborted)
             except DataLoss as loss:
                 if replica.generation != generation:
@@ -354,7 +354,7 @@ class PartitionReader:
         if found is None:
             # Entries that are not in the cache are on disk. Those in neither have not been appended.
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
-            found = await self._reader.read(work, group.generation, "the time index")
+            found = await self.reader.read(work, group.generation, "the time index")
             found = oldest if found is None else found
         bounds = self._bounds(self._led(group_id))
         wanted = bounds.high_watermark if found is None else found

@@ -8,6 +8,9 @@
 calls. Freed memory may stay with the process, and then looks fixed although it is reused. So a sixteenth of the limit
 is always left for calls, whatever the measurement says.
 
+The *state* of partitions (message ids, producers, dead letters and so on) is a part of the fixed memory that stays
+after a call. When it has filled the rest of the limit, leaders reject the batches that would add to it.
+
 ``MemoryBudget`` is pure, and ``MemoryWatch`` takes the measurements. ``Watermark`` and ``SpaceWatch`` do the same for
 the disk.
 """
@@ -36,6 +39,10 @@ LOOK_EVERY_S = 1.0
 TRIM_EVERY_S = 10.0
 RETRY_AFTER_MS = 500
 LEAST_SHARE = 16
+STATE_SHARE = 4
+"""The state of partitions may always take the limit divided by this, because caches can make a process look full."""
+SMALL_STATE_BYTES = 256 * 1024
+"""A partition with less state accepts everything, so that a full node can still move dead letters to another topic."""
 
 
 class MemoryBudget:
@@ -46,6 +53,10 @@ class MemoryBudget:
         self.limit = limit
         self.resident = 0
         """The resident size at the last measurement, or 0 before the first."""
+        self.state_bytes = 0
+        """The estimated size of the state of all partitions on this node."""
+        self.is_full = False
+        """Whether that state must not grow, as of the last measurement."""
         self.refused = 0
         self._others = others
         self._calls = 0
@@ -67,6 +78,8 @@ class MemoryBudget:
         (``is_tight``)."""
         self.resident = resident
         self._fixed = max(0, resident - self.used)
+        has_no_room = self._fixed > self.limit - self.limit // LEAST_SHARE
+        self.is_full = self.limit > 0 and has_no_room and self.state_bytes > self.limit // STATE_SHARE
         was_tight, self._is_tight = self._is_tight, self.limit > 0 and self._fixed > self.limit * 3 // 4
         return was_tight != self._is_tight
 
@@ -86,6 +99,18 @@ class MemoryBudget:
                 f"this node is low on memory: calls in flight use {used} of the {self.allowed} bytes allowed",
                 retry_after_ms=RETRY_AFTER_MS,
                 metadata={"used": str(used), "allowed": str(self.allowed), "limit": str(self.limit)},
+            )
+
+    def check_state(self, partition_bytes: int) -> None:
+        """Raise MemoryPressure unless the state of a partition, which takes `partition_bytes`, may grow."""
+        if self.is_full and partition_bytes >= SMALL_STATE_BYTES:
+            self.refused += 1
+            raise MemoryPressure(
+                f"this node is at its memory limit of {self.limit} bytes: message ids, producers and queued messages "
+                f"take {self.state_bytes} bytes, {partition_bytes} of them in this partition. Let them expire or be "
+                "consumed, or raise limits.memory_bytes",
+                retry_after_ms=RETRY_AFTER_MS,
+                metadata={"state": str(self.state_bytes), "partition": str(partition_bytes), "limit": str(self.limit)},
             )
 
     def take(self, size: int) -> None:

@@ -139,4 +139,4 @@ def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
 def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot) -> tuple[ReplicaRow, list[WriteOp]]:
     """Return the replica's new metadata and the single batch of writes that replaces its data with `snapshot`."""
     new = snapshot.row(row)
-    return new, [*snapshot.state_ops(), PutReplica(new), DropReplica(row.group, row.generation)]
+    return new, [*snapshot.last_ops(), PutReplica(new), DropReplica(row.group, row.generation)]

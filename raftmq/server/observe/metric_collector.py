@@ -146,6 +146,7 @@ def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None
     _overflows(readings, node_core.local_partitions.backpressure.overflows, image)
     budget = node_core.local_partitions.budget
     readings.put(metrics.MEMORY_USED, budget.used)
+    readings.put(metrics.MEMORY_STATE, budget.state_bytes)
     readings.put(metrics.MEMORY_REFUSED, budget.refused)
     if budget.limit:
         readings.put(metrics.MEMORY_ALLOWED, budget.allowed)

@@ -186,6 +186,9 @@ MEMORY_ALLOWED = _gauge(
     "memory_calls_allowed_bytes",
     "Share of limits.memory_bytes that calls in flight may use. Absent without that limit.",
 )
+MEMORY_STATE = _gauge(
+    "memory_state_bytes", "Estimated memory used by the message ids, producers and queue state of all replicas."
+)
 MEMORY_REFUSED = _counter("memory_refused_total", "Calls rejected with MEMORY_PRESSURE.")
 QUOTA_REFUSED = _counter("quota_refused_total", "Requests rejected with QUOTA_EXCEEDED.", "quota")
 QUOTA_DELAYED = _counter("quota_delayed_total", "Stream messages delayed by a quota.", "quota")

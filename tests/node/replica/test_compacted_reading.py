@@ -128,7 +128,7 @@ def test_queue_groups_hold_compaction_back_but_for_what_can_lie_beside_the_log()
         target = queue.machine.compaction_target
         assert target is not None
         assert target.before == 1, "the others are ready for workers"
-        assert list(queue.machine.queues.held.records) == [0], "it is parked, and outlives the log"
+        assert list(queue.machine.queues.held.offsets) == [0], "it is parked, and outlives the log"
         queues = queue.node_core(queue.lead).queues
         received = queue.do(queue.lead, receive(queues, queue.known))
         queue.do(queue.lead, settle(queues, queue.known, tokens_of(received), SettleKind.ACK))

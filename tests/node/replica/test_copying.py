@@ -13,7 +13,7 @@ from raftmq.errors import DataLoss, NotReady, Overloaded
 from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead
 from raftmq.node.replica.snapshots import backup_reader
 from raftmq.node.replica.snapshots.backup_reader import AT_ONCE, LogCopies
-from raftmq.node.replica.snapshots.capture import digest
+from raftmq.node.replica.snapshots.capture import StateDigest
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import comes_back
@@ -47,7 +47,9 @@ async def test_every_replica_gives_the_same_log_and_the_state_that_goes_with_it(
         assert isinstance(head, SnapshotHead)
         assert isinstance(end, SnapshotEnd)
         assert (head.meta.index, head.chain) == (last, logs[-1][-1])
-        assert digest(rows.rows) == end.digest  # type: ignore[union-attr]
+        digest = StateDigest()
+        digest.add(rows.rows)  # type: ignore[union-attr]
+        assert digest.value == end.digest  # type: ignore[union-attr]
     assert logs[0] == logs[1] == logs[2]
     assert len(logs[0]) == last
 

@@ -72,7 +72,7 @@ def test_what_is_ready_is_skipped_and_what_is_parked_stays(queue: Queue) -> None
     queue.produce(queue.lead, b"ready")
     assert delete(queue, 2) == 2
     group = queue.machine.queues.groups[next(iter(queue.machine.queues.groups))]
-    assert (len(group.parked.offsets), group.ready, list(queue.machine.queues.held.records)) == (1, 0, [0])
+    assert (len(group.parked.offsets), group.ready, list(queue.machine.queues.held.offsets)) == (1, 0, [0])
 
 
 def test_what_a_queue_keeps_until_it_is_acknowledged_is_not_deleted(queue: Queue) -> None:

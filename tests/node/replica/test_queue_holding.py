@@ -55,7 +55,7 @@ def test_a_scheduled_record_outlives_the_log_though_no_worker_ever_asked(queue: 
         queue.do(lead, append(queue.host(lead), GROUP, batch, Acks.ALL, 2, 5_000))
     queue.pass_time(TRIMMED_S)
     assert queue.machine.log_start_offset > 1
-    assert list(queue.machine.queues.held.records) == [0]
+    assert list(queue.machine.queues.held.offsets) == [0]
     group = next(iter(queue.machine.queues.groups.values()))
     assert list(group.delayed) == [0]
 
@@ -150,7 +150,7 @@ def test_beyond_the_limit_the_log_stays_instead(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 300] * 5)
     queue.pass_time(TRIMMED_S)
-    assert list(queue.machine.queues.held.records) == [0, 1, 2]
+    assert list(queue.machine.queues.held.offsets) == [0, 1, 2]
     assert queue.machine.log_start_offset == 3, "what could not be put aside is in the log"
     assert queue.machine.queues.held.bytes <= 1_000
 
@@ -160,11 +160,11 @@ def test_one_that_never_fits_does_not_keep_smaller_ones_out_for_good(queue: Queu
     queue.park([b"x" * 2_000, b"y"])
     queue.produce(queue.lead, b"z")
     queue.pass_time(TRIMMED_S)
-    assert (list(queue.machine.queues.held.records), queue.machine.log_start_offset) == ([], 0)
+    assert (list(queue.machine.queues.held.offsets), queue.machine.log_start_offset) == ([], 0)
     # It is done with by hand, and the other one takes its turn.
     _done_with(queue, 0)
     queue.pass_time(TRIMMED_S)
-    assert list(queue.machine.queues.held.records) == [1]
+    assert list(queue.machine.queues.held.offsets) == [1]
     assert queue.machine.log_start_offset > 1
 
 
@@ -174,18 +174,18 @@ def test_what_cannot_be_read_stays_in_the_log_and_is_held_when_it_can(
     """It once was passed over and all behind it held, for a trim that came to nothing, and nobody was told."""
     damaged = {2}
     queue.park([b"0", b"1", b"2", b"3"])
-    assert not queue.machine.queues.held.records, "there was no time for it"
+    assert not queue.machine.queues.held.offsets, "there was no time for it"
     queue.damage(damaged)
     told: list[dict[str, object]] = []
     log = SimpleNamespace(warning=lambda event, **fields: told.append({"event": event, **fields}))
     monkeypatch.setattr(maintenance, "_log", log)  # simulated nodes log nothing
     queue.pass_time(TRIMMED_S)
-    assert list(queue.machine.queues.held.records) == [0, 1]
+    assert list(queue.machine.queues.held.offsets) == [0, 1]
     assert queue.machine.log_start_offset == 2, "what could be held is trimmed, and no more"
     assert {(one["group"], one["offset"], one["reason"]) for one in told} == {(GROUP, 2, "DATA_LOSS")}
     damaged.clear()
     queue.pass_time(TRIMMED_S)
-    assert set(queue.machine.queues.held.records) >= {0, 1, 2}
+    assert set(queue.machine.queues.held.offsets) >= {0, 1, 2}
     assert queue.machine.log_start_offset > 2
 
 

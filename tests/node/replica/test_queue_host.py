@@ -16,7 +16,7 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Granted, QueueCommand, QueueOp, SettleKind
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
-from raftmq.core.partition.queues.record_state import HeldRecords
+from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.core.partition.queues.state_machine import Bounds, Queues
 from raftmq.errors import NotLeader, OffsetOutOfRange, QueuePaused, RaftmqError, UnknownQueueGroup
@@ -36,7 +36,7 @@ from tests.node.replica.world import GROUP, World
 async def test_nothing_is_kept_of_a_partition_that_is_led_here_no_more() -> None:
     world = World().create_group()
     leader = world.elect()
-    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas)
+    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas, reader=None)
     host = LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
     queues = host.leader(GROUP)
     assert host.leaders == {GROUP: queues}
@@ -51,7 +51,7 @@ async def test_who_needs_something_proposed_while_leadership_is_handed_over_is_t
     """It was proposed again in the next pass of the loop, and in each one after it."""
     world = World().create_group()
     leader = world.elect()
-    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas)
+    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas, reader=None)
     queues = LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION)).leader(GROUP)
     node = world.group(leader).node
     node.transfer_leadership(
@@ -64,6 +64,10 @@ async def test_who_needs_something_proposed_while_leadership_is_handed_over_is_t
     assert waiter.answer.done()
     with pytest.raises(NotLeader):
         waiter.answer.result()
+
+
+async def _not_held(_: Offset) -> None:
+    return None
 
 
 async def _nothing(_offset: Offset, _max_bytes: int) -> list[BatchRow]:
@@ -82,7 +86,7 @@ class _Leader:
         self.works: list[Any] = []
         record = types_pb2.Record(key=b"k", deliver_at_ms=10**12)
         batch = DecodedBatch(Offset(0), [record] * count, 1, count)
-        self.records = Records(_nothing, dict, RecordCache())
+        self.records = Records(_nothing, _not_held, RecordCache())
         self.records.at = self._at  # type: ignore[method-assign]
         self._batch = batch
 

@@ -17,6 +17,7 @@ from raftmq.node.replica.queues.record_cache import (
     IDLE_S,
     READ_BYTES,
     RECORD_BYTES,
+    Held,
     RecordCache,
     Records,
     delivery_options,
@@ -32,6 +33,13 @@ from tests.support.replica.queue_records import compressed, garbage
 MIB = 1024 * 1024
 MOST = 16 * MIB
 SMALLEST, LARGEST = -(2**63), 2**63 - 1
+
+
+def held_in(held: dict[int, bytes]) -> Held:
+    async def get(offset: Offset) -> bytes | None:
+        return held.get(offset)
+
+    return get
 
 
 def row(base: int, batch: types_pb2.RecordBatch) -> BatchRow:
@@ -67,7 +75,7 @@ async def test_a_batch_that_cannot_be_read_has_records_all_the_same() -> None:
         return [each for each in log if each.base_offset + each.count > offset]
 
     held: dict[int, bytes] = {}
-    records = Records(read, lambda: held, RecordCache())
+    records = Records(read, held_in(held), RecordCache())
     broken = await records.at(Offset(1))
     assert broken is not None
     assert (broken.base_offset, broken.next_offset, broken.is_readable) == (0, 3, False)
@@ -95,7 +103,7 @@ async def test_what_is_asked_for_is_there_however_large_a_backlog_is_once_it_is_
         return [each for each in log if each.base_offset + each.count > offset]
 
     cache = RecordCache(MOST)
-    records = Records(read, dict, cache)
+    records = Records(read, held_in({}), cache)
     for each in log:
         found = await records.at(each.base_offset)
         assert found is not None
@@ -112,7 +120,7 @@ async def test_partitions_share_what_may_be_in_memory_and_nobody_keeps_what_is_n
         return [row(offset, batch)]
 
     clock, cache = LoopClock(), RecordCache(40_000)
-    first, second = Records(read, dict, cache), Records(read, dict, cache)
+    first, second = Records(read, held_in({}), cache), Records(read, held_in({}), cache)
     one = await first.at(Offset(0))
     assert one is not None
     assert 25_000 < one.memory < 40_000, "decoded, small records take much more than in the log"
@@ -134,16 +142,16 @@ async def test_what_is_put_aside_and_trimmed_while_it_is_read_is_there_all_the_s
         return [row(0, batch)]
 
     async def trimmed(_: Offset, __: int) -> list[BatchRow]:
-        found = await Records(whole, dict, RecordCache()).at(Offset(0))
+        found = await Records(whole, held_in({}), RecordCache()).at(Offset(0))
         assert found is not None
         held[0] = pack_held(found, Offset(0))
         raise OffsetOutOfRange("the log begins later")
 
-    found = await Records(trimmed, lambda: held, RecordCache()).at(Offset(0))
+    found = await Records(trimmed, held_in(held), RecordCache()).at(Offset(0))
     assert found is not None
     assert found.records[0].value == b"x"
     with pytest.raises(OffsetOutOfRange):
-        await Records(trimmed, dict, RecordCache()).at(Offset(0))
+        await Records(trimmed, held_in({}), RecordCache()).at(Offset(0))
 
 
 async def test_what_keeps_one_record_from_being_read_is_told_and_what_keeps_all_is_raised() -> None:
@@ -152,7 +160,7 @@ async def test_what_keeps_one_record_from_being_read_is_told_and_what_keeps_all_
     async def read(_: Offset, __: int) -> list[BatchRow]:
         raise failure
 
-    records = Records(read, dict, RecordCache())
+    records = Records(read, held_in({}), RecordCache())
     assert await records.attempt(Offset(0)) is failure
     failure = NotLeader("somebody else does")
     with pytest.raises(NotLeader):
@@ -168,8 +176,8 @@ async def test_behind_a_record_that_is_held_comes_the_rest_of_its_batch() -> Non
         return [row(0, batch)]
 
     held: dict[int, bytes] = {}
-    records = Records(read, lambda: held, RecordCache())
-    whole = await Records(read, dict, RecordCache()).at(Offset(0))
+    records = Records(read, held_in(held), RecordCache())
+    whole = await Records(read, held_in({}), RecordCache()).at(Offset(0))
     assert whole is not None
     held[1] = pack_held(whole, Offset(1))
     found = [await records.at(Offset(1)), await records.at(Offset(2))]
@@ -195,7 +203,7 @@ async def test_who_wants_a_record_here_and_there_does_not_have_a_mebibyte_decode
         return [row(first + 10 * number, batch) for number in range(max(1, max_bytes // len(batch.records)))]
 
     cache = RecordCache()
-    records = Records(read, dict, cache)
+    records = Records(read, held_in({}), cache)
     for offset in range(0, 1_000_000, 100_000):
         assert await records.at(Offset(offset + 5)) is not None
     assert asked == [1] * 10

@@ -32,7 +32,7 @@ class Setting:
         self.world = leased(3, QueueSettings(lease_ms=100_000))
         self.world.run(1_000)  # the others apply it, too
         self.number = self.world.elect()
-        log: Any = SimpleNamespace(replicas=self.world.nodes[NodeId(self.number)].replicas)
+        log: Any = SimpleNamespace(replicas=self.world.nodes[NodeId(self.number)].replicas, reader=None)
         queues = LocalQueues(log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
         self.queues: QueueLeader = queues.leader(PARTITION)
         self.leader: PartitionLeader = self.world.leadership(self.number)

@@ -8,12 +8,22 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import Generation, LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
+from raftmq.core.partition.producer_state import ProducerState
 from raftmq.core.raft.messages import RequestVote
 from raftmq.core.raft.types import EntryKind, HardState, Membership, Role
 from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.io_interfaces import Channel, DiskLevel, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart
+from raftmq.node.io_interfaces import (
+    Channel,
+    DiskLevel,
+    SnapshotEnd,
+    SnapshotEntries,
+    SnapshotHead,
+    SnapshotPart,
+    SnapshotState,
+    StateKind,
+)
 from raftmq.node.replica import membership
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
@@ -395,6 +405,19 @@ def test_rows_that_wait_to_be_written_keep_their_order() -> None:
     node.replicas.installer.take(GROUP, parts[0], lambda: None)
     world.run(20)
     assert [row.installing for row in node.store.replicas()] == [world.group(follower).row.installing] != [None]
+
+
+def test_the_state_of_an_interrupted_stream_is_discarded() -> None:
+    world, _leader, follower, (head, *entries, state, end) = lagging()
+    assert isinstance(head, SnapshotHead)
+    assert isinstance(state, SnapshotState)
+    expired = (StateKind.PRODUCER, bytes(8), ProducerState(0, 0, ()).encode())
+    give(world, follower, [head, *entries, SnapshotState((*state.rows, expired))])
+    give(world, follower, [replace(head, first_index=LogIndex(head.meta.index + 1)), state, end])
+    group, store = world.group(follower), world.nodes[NodeId(follower)].store
+    assert world.run(1_000, lambda: group.machine.applied_index == head.meta.index)
+    assert list(store.state(group.generation, StateKind.PRODUCER)) == []
+    assert len(group.machine.producers) == 0
 
 
 def switching() -> tuple[World, int, int]:

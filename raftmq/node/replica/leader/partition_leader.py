@@ -54,6 +54,7 @@ from raftmq.node.replica.leader.accumulator import LINGER_MAX, BatchAccumulator
 from raftmq.node.replica.leader.append import (
     Ack,
     Acks,
+    AppendRequest,
     Done,
     GroupFollowers,
     InSyncSet,
@@ -400,6 +401,25 @@ class PartitionLeader:
             return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms)[0]), Duplicate)
         except RaftmqError:
             return False
+
+    def growing_state_bytes(self, request: AppendRequest, now: Tick, wall_ms: int) -> int:
+        """Return the size of the partition's state if the request may add to it, and otherwise 0.
+
+        Retries add nothing. Records without an id or a new producer add only to the state of queue groups, and not even
+        that if they come with acknowledgements, which workers must be able to send.
+        """
+        machine, batch = self._machine, request.records
+        if machine is None or self._overlay is None:
+            return 0
+        if isinstance(batch, PlainRecords):
+            return machine.queues.memory_bytes
+        if self.is_duplicate(batch, now, wall_ms):
+            return 0
+        producer_id, log_tick = batch.producer_id or batch.transaction, self.group.stamp(now, wall_ms)[0]
+        is_new_producer = producer_id and self._overlay.producer(producer_id, log_tick) is None
+        if is_new_producer or batch.message_id or batch.record_ids:
+            return machine.memory_bytes
+        return 0 if request.settled else machine.queues.memory_bytes
 
     def end_transaction(self, end: TransactionEnd, now: Tick, wall_ms: int, deadline: Tick, done: Done) -> bool:
         """Append the marker that ends a producer's transaction. ``done`` is called when it commits or times out.

@@ -330,13 +330,22 @@ class Sweeper:
     async def _first_since(self, first: int, wall_ms: int) -> int:
         """Return the first offset from `first` on that was appended at or after `wall_ms`.
 
-        Held records are checked separately, because the log does not know their times.
+        Held records are checked separately, because the log does not know their times. Times never fall with the
+        offset, so a binary search finds the first.
         """
         found = await self._leader.partitions.offset_at(self._leader.partition, wall_ms)
-        held = self._leader.machine.queues.held
-        for offset in held.offsets.offsets(first):
-            if offset >= found or held_wall_ms(held.records[offset]) >= wall_ms:
-                return min(offset, found)
+        held, low, high = self._leader.machine.queues.held.offsets, first, int(found)
+        while low < high:
+            middle = (low + high) // 2
+            offset = next(held.offsets(middle), high)
+            if offset >= high:
+                high = middle
+            elif (record := await self._leader.held.get(Offset(offset))) is None:
+                continue  # it was freed meanwhile
+            elif held_wall_ms(record) >= wall_ms:
+                found, high = Offset(offset), middle
+            else:
+                low = offset + 1
         return found
 
 

@@ -50,7 +50,7 @@ HOLD_STEP = 64
 """Number of records that one entry copies out of the log before a trim. Each is written to the log again in full."""
 STEP_TIMEOUT_MS = 10_000
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum size of the records that one partition keeps outside its log. They stay in memory on every replica."""
+"""Maximum size of the records that one partition keeps outside its log."""
 
 
 @frozen

@@ -42,6 +42,7 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Extents, Proposal
 from raftmq.node.replica.partition_reader import Visibility, complete_future
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.held_reader import HeldReader
 from raftmq.node.replica.queues.pending_receives import ReceiveRetries
 from raftmq.node.replica.queues.record_cache import RecordCache, Records, without_messages
 from raftmq.node.replica.queues.settings import SettingsContext
@@ -103,7 +104,8 @@ class QueueLeader:
         self.machine = machine
         self.partition = replica.id
         self.term = replica.node.term
-        self.records = Records(self._read, lambda: machine.queues.held.records, cache)
+        self.held = HeldReader(machine.queues.held, replica, partitions.replicas, partitions.reader)
+        self.records = Records(self._read, self.held.get, cache)
         self.receive_retries = ReceiveRetries()
         self.partitions = partitions
         self.clock = clock

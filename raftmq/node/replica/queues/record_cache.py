@@ -6,7 +6,7 @@ import asyncio
 import struct
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import overload
@@ -40,6 +40,8 @@ GAP_MIN = 1_024
 
 Read = Callable[[Offset, int], Awaitable[list[BatchRow]]]
 """Reads batches from an offset on, up to a soft limit in bytes. Raises RaftmqError."""
+Held = Callable[[Offset], Awaitable[bytes | None]]
+"""Returns the copy of a record that is kept outside the log, or None if there is none. Raises RaftmqError."""
 
 
 class SparseRecords(Sequence[types_pb2.Record]):
@@ -144,7 +146,7 @@ class Records:
     are deleted or compacted.
     """
 
-    def __init__(self, read: Read, held: Callable[[], Mapping[int, bytes]], cache: RecordCache) -> None:
+    def __init__(self, read: Read, held: Held, cache: RecordCache) -> None:
         self._read = read
         self._held = held
         self._cache = cache
@@ -162,14 +164,14 @@ class Records:
         found = self.known(offset)
         if found is not None:
             return found
-        if offset not in self._held():
+        if (held := await self._held(offset)) is None:
             try:
                 return await self._stored(offset)
             except OffsetOutOfRange:
-                if offset not in self._held():
+                if (held := await self._held(offset)) is None:
                     raise
                 # The record was held, and the log trimmed, during the read.
-        return unpack_held(offset, self._held()[offset])
+        return unpack_held(offset, held)
 
     async def _stored(self, offset: Offset) -> DecodedBatch | None:
         wanted: DecodedBatch | None = None

@@ -19,7 +19,7 @@ from raftmq.node.io_interfaces import ReplicaRow, SnapshotEntries, SnapshotPart,
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
-from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of
+from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of, state_parts
 
 AT_ONCE = 4
 """Maximum number of concurrent state transfers, and of concurrent log reads. This is what one backup requests; further
@@ -62,8 +62,9 @@ class LogCopies:
             replica, cut = await self._cut(group_id, at_least)
             with replica.compaction_state.held():
                 yield cut.head
-                for part in cut.ending(PART_BYTES):
-                    yield part
+                async with aclosing(state_parts(self._replicas, self._reader, replica, cut, PART_BYTES)) as state:
+                    async for part in state:
+                        yield part
                 if cut.has_segment or group_id == CONTROLLER_GROUP:
                     async with aclosing(self._compacted(replica, cut)) as parts:
                         async for compacted in parts:

@@ -6,9 +6,10 @@
     state     the state machine's rows at the moment of the cut
     end
 
-Only the state has to be captured atomically. It is in memory, so capturing a snapshot (a *cut*) only copies it between
-two rounds. Committed entries are the same on every replica, so an interrupted stream may resume from another cut or
-another replica. The entries already fetched stay valid, and only the state is sent again.
+Only the state has to be captured atomically. Capturing a snapshot (a *cut*) opens the stored rows between two rounds
+(``stored_state``), which takes the same time however many there are, and they are read when their turn comes. Committed
+entries are the same on every replica, so an interrupted stream may resume from another cut or another replica. The
+entries already fetched stay valid, and only the state is sent again.
 
 In a compacted partition, a replica's log begins where its segment ends. So the segment does not change while a snapshot
 is sent (``CompactionState.held``), and an interrupted stream resumes only from a compatible source (``install``).
@@ -17,19 +18,22 @@ is sent (``CompactionState.held``), and an interrupted stream resumes only from 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex
+from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import SnapshotMeta
-from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead, SnapshotState, StateKind
+from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead, SnapshotState
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.stored_state import StateRow
 
 PART_BYTES = 256 * 1024
 """Approximate size of one part."""
+PART_ROWS = 1_024
+"""Maximum number of state rows in one part, because sender and receiver process each of them."""
 
-StateRow = tuple[StateKind, bytes, bytes]
 _LENGTHS = struct.Struct(">BII")
 
 
@@ -40,7 +44,8 @@ class OutgoingSnapshot:
 
     generation: Generation
     head: SnapshotHead
-    rows: Sequence[StateRow]
+    rows: Iterable[StateRow]
+    """The state. It can be read once, and that may block on the disk."""
 
     @property
     def has_segment(self) -> bool:
@@ -49,24 +54,25 @@ class OutgoingSnapshot:
 
     def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
         """Yield the snapshot's parts that follow the log entries: the state machine's keys and values, and then their
-        checksum."""
+        checksum. Raises StorageError."""
         part: list[StateRow] = []
-        size = 0
+        size, total = 0, StateDigest()
         for row in self.rows:
-            if part and size + len(row[2]) > part_bytes:
+            if part and (size + len(row[2]) > part_bytes or len(part) == PART_ROWS):
                 yield SnapshotState(tuple(part))
                 part, size = [], 0
             part.append(row)
             size += len(row[2])
+            total.add((row,))
         yield SnapshotState(tuple(part))
-        yield SnapshotEnd(digest(self.rows))
+        yield SnapshotEnd(total.value)
 
 
 def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot | None:
     """Capture a snapshot at the applied index, for a receiver that has all entries before `from_index` (0 for none).
 
     Returns None if that is not possible right now, because the replica is halted or has not yet persisted what it
-    applied. Raises StorageError if its log cannot be read.
+    applied. Raises StorageError if its log or state cannot be read.
     """
     index, row = replica.machine.applied_index, replica.row
     if replica.is_out_of_service or not row.raft_start <= index <= replica.node.persisted_index:
@@ -85,12 +91,21 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
         from_index if row.raft_start <= from_index <= index + 1 else row.raft_start,
         b"" if segment is None else segment.encode(),
     )
-    return OutgoingSnapshot(replica.generation, head, replica.machine.all_rows())
+    # The metadata has no stored rows before cluster version 13.
+    rows = replica.machine.all_rows() if isinstance(replica.machine, MetadataMachine) else replica.open_state()
+    return OutgoingSnapshot(replica.generation, head, rows)
 
 
-def digest(rows: Iterable[StateRow]) -> bytes:
-    """Return a 16-byte hash of a state machine's keys and values."""
-    total = blake2b(digest_size=16)
-    for kind, key, value in rows:
-        total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)
-    return total.digest()
+class StateDigest:
+    """A 16-byte hash of a state machine's keys and values, computed part by part."""
+
+    def __init__(self) -> None:
+        self._total = blake2b(digest_size=16)
+
+    @property
+    def value(self) -> bytes:
+        return self._total.digest()
+
+    def add(self, rows: Iterable[StateRow]) -> None:
+        for kind, key, value in rows:
+            self._total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)

@@ -2,22 +2,24 @@
 it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
-    new generation   |  segment, entries, part by part ... | state, row     | the replica
+    new generation   |  segment, entries, state, part by part ...    | row  | the replica
                                                               one batch ─────┘
 
 The replica's metadata records the new generation before anything is written to it. The generation becomes the current
-one in the same batch that writes the state and drops the old generation. So a crash at any moment leaves either the new
+one in the same batch that writes its row and drops the old generation. So a crash at any moment leaves either the new
 replica, or the old one with extra rows that the next start removes.
 
 Everything that arrives is verified: each entry by its own checksums and by the hash chain; the end by term, chain and
 offset; the compacted segment and the state by their digests and by the positions that they claim. An interrupted stream
-may resume from any other snapshot (but see ``continues``), because entries are the same everywhere and the state is
-kept in memory until it is complete.
+may resume from any other snapshot (but see ``continues``), because entries are the same everywhere. Only the state
+is then discarded and sent again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from raftmq.common.frozen_dataclass import frozen
@@ -29,10 +31,11 @@ from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.raft_membership_codec import decode_membership
-from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.records.state_machine import CorruptState, StateKind, TopicKind
 from raftmq.core.state_machine_factory import AnyMachine, new_machine
 from raftmq.node.io_interfaces import (
     DiskLevel,
+    DropState,
     PutEntries,
     PutHeld,
     PutState,
@@ -48,10 +51,13 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.capture import StateRow, digest
+from raftmq.node.replica.snapshots.capture import StateDigest
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
+
+STEPS_PER_CALL = 32
+"""The number of slices of ``StateMachine.finish_loading`` in one step of the event loop."""
 
 
 class IncomingSnapshot:
@@ -71,14 +77,20 @@ class IncomingSnapshot:
         self._segment = IncomingSegment(head.base) if head.base else None
         self.generation = generation
         self.extents = Extents()
-        self.machine: AnyMachine = MetadataMachine() if kind is None else new_machine(kind)
         self.is_whole = False
         self._start, self._anchor = head.raft_start, head.anchor
         self._end: LogEntry | None = None
         self._configured: LogEntry | None = None
         self._runs: list[tuple[Term, LogIndex]] = []
         self._head = head
-        self._rows: list[StateRow] = []
+        self._kind = kind
+        self._begin_state()
+
+    def _begin_state(self) -> None:
+        self.machine: AnyMachine = MetadataMachine() if self._kind is None else new_machine(self._kind)
+        self._digest = StateDigest()
+        self._written: set[StateKind] = set()
+        self._finishing: Iterator[None] | None = None
 
     @property
     def meta(self) -> SnapshotMeta:
@@ -114,12 +126,17 @@ class IncomingSnapshot:
         return head.first_index == self.next_index <= head.meta.index + 1
 
     def take(self, part: SnapshotPart) -> list[WriteOp]:
-        """Verify `part` and return its writes. Raises CorruptEntry if it is invalid."""
+        """Verify `part` and return its writes. Raises CorruptEntry if it is invalid.
+
+        The end of a large state must be passed repeatedly, until ``is_whole``. Each call builds part of its indexes.
+        """
         assert not self.is_whole
         match part:
             case SnapshotHead():
                 assert part is self._head or self.continues(part)
-                self._head, self._rows = part, []
+                self._head, written = part, sorted(self._written)
+                self._begin_state()
+                return [DropState(self.generation, kind, b"", None) for kind in written]
             case SnapshotSegment(records):
                 if self._segment is None or self._end is not None:
                     raise CorruptEntry(
@@ -133,10 +150,21 @@ class IncomingSnapshot:
                     self._append(entry)
                 return [PutEntries(self.generation, entries)] if entries else []
             case SnapshotState(rows):
-                self._rows.extend(rows)
+                if self._finishing is not None:
+                    raise CorruptEntry("a part of a snapshot's state follows its end")
+                self._digest.add(rows)
+                with _as_corrupt_entry():
+                    self.machine.load(rows)
+                self._written.update(kind for kind, _, _ in rows)
+                return [PutState(self.generation, kind, key, value) for kind, key, value in rows]
             case SnapshotEnd(expected):
                 self._finish(expected)
         return []
+
+    def take_end(self, end: SnapshotEnd) -> None:
+        """Complete the snapshot at once. Raises CorruptEntry."""
+        while not self.is_whole:
+            self.take(end)
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
         """Return the replica metadata that replaces `old` after the install. The term, the vote and the ``suspect``
@@ -156,13 +184,10 @@ class IncomingSnapshot:
             kind=old.kind,
         )
 
-    def state_ops(self) -> list[WriteOp]:
-        """Return the writes for the snapshot's state machine state and compacted segment summary. They go in the same
-        batch as the replica's metadata."""
-        ops: list[WriteOp] = [PutState(self.generation, kind, key, value) for kind, key, value in self._rows]
-        if self._segment is not None:
-            ops.append(PutHeld(self.generation, (self._segment.finish(),)))
-        return ops
+    def last_ops(self) -> list[WriteOp]:
+        """Return the write for the summary of the compacted segment, if there is one. It goes in the same batch as the
+        replica's metadata."""
+        return [] if self._segment is None else [PutHeld(self.generation, (self._segment.finish(),))]
 
     def log_terms(self) -> LogTerms:
         """Return the terms of the snapshot's log, for the Raft core."""
@@ -197,12 +222,12 @@ class IncomingSnapshot:
         configured = self._configured
         if configured is not None and decode_membership(configured.inline) != meta.membership:
             raise CorruptEntry(f"the snapshot's Raft configuration differs from the one in entry {configured.index}")
-        if digest(self._rows) != expected:
+        if self._digest.value != expected:
             raise CorruptEntry("the snapshot's state fails its checksum")
-        try:
-            self.machine.restore(self._rows)
-        except (AssertionError, ValueError) as error:
-            raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
+        self._finishing = self._finishing or self.machine.finish_loading()
+        with _as_corrupt_entry():
+            if len(list(islice(self._finishing, STEPS_PER_CALL))) == STEPS_PER_CALL:
+                return
         state = (self.machine.applied_index, self.machine.next_offset)
         if state != (meta.index, end.next_offset) or not self._covers_log_start():
             raise CorruptEntry(
@@ -228,6 +253,14 @@ class IncomingSnapshot:
             and segment.deletions_before <= target.deletions_before
             and segment.log_start <= machine.log_start_offset
         )
+
+
+@contextmanager
+def _as_corrupt_entry() -> Iterator[None]:
+    try:
+        yield
+    except CorruptState as error:
+        raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
 
 
 @frozen
@@ -267,8 +300,8 @@ class SnapshotInstaller:
         """Verify and write one received part of a snapshot. Return True if the snapshot is complete or no longer
         needed.
 
-        On False, ``written`` is called once the part is written; wait for that before passing the next. Raises
-        CorruptEntry if the part is invalid, and then discards the whole snapshot.
+        On False, ``written`` is called once the part is written; wait for that before passing the next, or the
+        end again. Raises CorruptEntry if the part is invalid, and then discards the whole snapshot.
         """
         replica = self._owner.group(group_id)
         if replica is None or replica.is_out_of_service:

@@ -23,10 +23,12 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, Overloaded, RaftmqError, Unavailable
 from raftmq.node.io_interfaces import (
     BatchRow,
+    SnapshotEnd,
     SnapshotEntries,
     SnapshotPart,
     SnapshotSegment,
     SnapshotState,
+    StateKind,
     StorageError,
     Store,
 )
@@ -124,6 +126,35 @@ async def segment_parts(
         yield SnapshotSegment(records)
 
 
+async def state_parts(
+    replicas: ReplicaManager, reader: LogReader, replica: Replica, cut: OutgoingSnapshot, part_bytes: int
+) -> AsyncGenerator[SnapshotState | SnapshotEnd, None]:
+    """Yield the state of a snapshot and its end, reading each part off the event loop. Raises DataLoss or Unavailable.
+
+    If the state cannot be read a second time either, the replica is reported as damaged. Otherwise a leader would go on
+    failing to send it.
+    """
+    parts, what = cut.ending(part_bytes), "the state machine's state"
+    part: SnapshotState | SnapshotEnd | None = None
+    while not isinstance(part, SnapshotEnd):
+        try:
+            part = await reader.read(lambda _: next(parts), cut.generation, what)
+        except DataLoss:
+            try:
+                await reader.read(partial(_read_all_state, generation=cut.generation), cut.generation, what)
+            except DataLoss as loss:
+                if replicas.group(replica.id) is replica and replica.row.generation == cut.generation:
+                    replicas.rebuilder.found(replica, loss.message)
+            raise
+        yield part
+
+
+def _read_all_state(store: Store, generation: Generation) -> None:
+    for kind in StateKind:
+        for _ in store.state(generation, kind):
+            pass
+
+
 def size_of(part: SnapshotSegment) -> int:
     """Return the size of the part's records in bytes."""
     return sum(len(value) for _, value in part.records)
@@ -152,7 +183,7 @@ class SnapshotSender:
             with self.stats.one():
                 replica, cut = await self._cut(group_id, from_index)
                 with replica.compaction_state.held():
-                    async with aclosing(self._parts(group_id, cut)) as parts:
+                    async with aclosing(self._parts(replica, cut)) as parts:
                         async for part in parts:
                             self.stats.carried(part)
                             yield part
@@ -160,8 +191,8 @@ class SnapshotSender:
             self._sending[is_metadata] -= 1
             self._replicas.touch(group_id)  # compaction was paused
 
-    async def _parts(self, group_id: GroupId, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
-        head = cut.head
+    async def _parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
+        group_id, head = replica.id, cut.head
         _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)
         yield head
         if cut.has_segment:
@@ -175,8 +206,9 @@ class SnapshotSender:
             index = LogIndex(entries[-1].index + 1)
             yield SnapshotEntries(tuple(entries))
             await asyncio.sleep(sum(entry.size for entry in entries) / self._bytes_per_s)
-        for ending in cut.ending(self.part_bytes):
-            yield ending
+        async with aclosing(state_parts(self._replicas, self._reader, replica, cut, self.part_bytes)) as state:
+            async for ending in state:
+                yield ending
 
     async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
         """Capture a snapshot of the local replica, trying up to ``CUT_TRIES`` times for a moment when all of its
@@ -253,19 +285,27 @@ class SnapshotReceiver:
             self._replicas.installer.ended(order.group)
 
     async def _take_all(self, order: SnapshotFetch) -> None:
-        loop = asyncio.get_running_loop()
         async with aclosing(self._fetch(order.node, order.group, order.from_index)) as parts:
             async for part in parts:
                 self.stats.carried(part)
-                written: asyncio.Future[None] = loop.create_future()
-                if self._replicas.installer.take(order.group, part, partial(_set_done, written)):
+                is_done = await self._take(order.group, part)
+                while not is_done and isinstance(part, SnapshotEnd):
+                    is_done = await self._take(order.group, part)
+                if is_done:
                     return
-                try:
-                    async with asyncio.timeout(WRITTEN_TIMEOUT_S):
-                        await written
-                except TimeoutError:
-                    raise Unavailable("writing the snapshot to this node's disk timed out") from None
         raise Unavailable("the stream ended before the snapshot was complete")
+
+    async def _take(self, group_id: GroupId, part: SnapshotPart) -> bool:
+        """Pass a part to the installer and wait until it is written. Return whether no more parts are needed."""
+        written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        if self._replicas.installer.take(group_id, part, partial(_set_done, written)):
+            return True
+        try:
+            async with asyncio.timeout(WRITTEN_TIMEOUT_S):
+                await written
+        except TimeoutError:
+            raise Unavailable("writing the snapshot to this node's disk timed out") from None
+        return False
 
 
 def _set_done(future: asyncio.Future[None]) -> None:

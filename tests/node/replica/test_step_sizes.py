@@ -1,0 +1,105 @@
+"""No step of the event loop grows with the state: each operation runs at two sizes, and its longest steps are compared.
+
+Slices are made smaller than in production, so that the smaller size already fills them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from raftmq.core.partition import message_id_pages, state_machine
+from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.queues import state_machine as queues
+from raftmq.node.replica.snapshots import capture, install
+from raftmq.node.replica.state_loading import load_machine
+from tests.node.controller.nodes import formed
+from tests.support.replica.large_state import LargeState
+from tests.support.replica.queue_holding import GROUP, TRIMMED_S
+from tests.support.steps import LongestStep, longest_step
+
+SMALL, LARGE = 1_024, 4_096
+GROWTH_MAX = 1.25
+OPERATIONS = ("conversion to pages", "backup", "snapshot", "expiry of ids", "deletion of the queue group")
+
+
+def measure(size: int) -> dict[str, LongestStep]:
+    """Return the longest step of each operation, with `size` ids, dead letters and delayed messages."""
+    steps: dict[str, LongestStep] = {}
+
+    def run(operation: str, work: Callable[[], object]) -> None:
+        with longest_step() as longest:
+            work()
+        steps[operation] = longest
+
+    with formed(LargeState()) as cluster:
+        cluster.form()
+        lead = cluster.lead
+        away = next(number for number in cluster.others(lead) if number != cluster.leader())
+        cluster.stop(away)
+        cluster.checker.mute()  # its checks visit every record
+        cluster.page_from(1 << 30)
+        cluster.park_ids(size)
+        cluster.delay(size)
+        cluster.until_trimmed()
+        cluster.until(lambda: cluster.group(lead, GROUP).row.anchor.offset >= 2 * size, 60)
+        cluster.node_core(lead).replicas.maintenance.tune(trim_interval=10**9)  # no trim falls into a measurement
+        cluster.pass_time(TRIMMED_S)
+        machine = cluster.machine
+        assert len(machine.message_ids) == len(cluster.state.parked.offsets) == len(cluster.state.delayed) == size
+        assert len(machine.queues.held.offsets) == 2 * size
+
+        cluster.page_from(1)
+        run("conversion to pages", lambda: cluster.until(lambda: not machine.needs_paging()))
+        cluster.until_equal()
+
+        run("backup", lambda: cluster.back_up(lead))
+
+        cluster.node_core(lead).snapshots.part_bytes = 1_024
+        cluster.nodes[away].boot()
+        cluster.until(lambda: away in cluster.up())
+        run("snapshot", cluster.until_equal)
+        assert cluster.node_core(away).received.stats.done == 1
+
+        run("start", lambda: load_machine(cluster.group(lead, GROUP).row, cluster.nodes[lead].store))
+
+        cluster.node_core(lead).replicas.maintenance.apply_to(GROUP, None, Window(size, age_ms=1), None)
+        run("expiry of ids", lambda: cluster.pass_time(2))
+        assert len(machine.message_ids) == 0
+
+        def delete() -> None:
+            controller = cluster.leader()
+            cluster.do(controller, cluster.at(controller).queue_groups.delete("orders", "workers", 10_000))
+            cluster.until(lambda: not (machine.queues or machine.queues.held.offsets))
+            cluster.pass_time(1)
+
+        run("deletion of the queue group", delete)
+        assert machine.memory_bytes == 0
+    return steps
+
+
+@pytest.fixture(scope="module")
+def steps() -> Iterator[dict[int, dict[str, LongestStep]]]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(message_id_pages, "_RANGE_PAGES_MIN", 4)
+        patch.setattr(capture, "PART_ROWS", 64)
+        patch.setattr(state_machine, "ID_PAGES_MAX", 2)
+        patch.setattr(queues, "PAGED_MAX", 512)
+        patch.setattr(install, "STEPS_PER_CALL", 2)
+        patch.setattr(queues, "ORPHANS_MAX", 256)
+        yield {size: measure(size) for size in (SMALL, LARGE)}
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_the_longest_step_does_not_grow_with_the_state(
+    steps: dict[int, dict[str, LongestStep]], operation: str
+) -> None:
+    small, large = steps[SMALL][operation], steps[LARGE][operation]
+    assert 0 < large.lines <= GROWTH_MAX * small.lines, large.function
+
+
+def test_a_start_loads_pages_and_not_their_items(steps: dict[int, dict[str, LongestStep]]) -> None:
+    """A node loads its state on a thread, so only the total work matters."""
+    items = 5 * (LARGE - SMALL)  # ids, dead letters, delayed messages, and the held records of the last two
+    assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items
