@@ -190,7 +190,7 @@ def aborted_for_good(patch: Patch) -> None:
 def open_means_aborted_after_a_restart(patch: Patch) -> None:
     """A replica that starts again takes what it finds open for aborted, whatever it hears later"""
 
-    @instead(patch, Transactions, "restore")
+    @instead(patch, Transactions, "finish_loading")
     def restoring(restore: Any, self: Transactions, *rest: Any) -> None:
         restore(self, *rest)
         self.aborted_in_the_dark = [Aborted(one, first, Offset(1 << 60)) for one, first in self._open.items()]  # type: ignore[attr-defined]
