@@ -171,6 +171,7 @@ class ConsumedRecord(NamedTuple):
     timestamp_ms: int | None
     """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none. See `time_ms`."""
     append_time_ms: int
+    """When the record was appended. For a record that was mirrored from raftmq, this is the time in the source."""
     leader_epoch: int
 
     @property

@@ -373,8 +373,8 @@ class Record(_message.Message):
     clients get it, and only if `timestamp_ms` is 0.
     """
     source_append_time_ms: _builtins.int
-    """For a mirrored record without a timestamp, its append time in the source cluster. Kafka clients
-    get it as the record's timestamp, as they did there.
+    """For a record mirrored from raftmq, its append time in the source cluster. If the record has no
+    timestamp, Kafka clients get this instead, as they did there.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...

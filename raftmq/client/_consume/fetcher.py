@@ -367,7 +367,7 @@ class PartitionFetcher:
                 f"{self._name}: expected offset {self._fetch_offset}, but got a batch at offset {stored.base_offset}",
                 outcome=Outcome.NOT_APPLIED,
             )
-        columns = decode_columns(header, stored.records)
+        columns = decode_columns(header, stored.records, stored.append_time_ms)
         offsets = columns.offsets(stored.base_offset)
         next_offset = stored.base_offset + header.count
         if offsets:
@@ -389,7 +389,7 @@ class PartitionFetcher:
             columns.values,
             columns.headers,
             columns.timestamps_ms,
-            repeat(stored.append_time_ms),
+            columns.append_times_ms,
             repeat(stored.leader_epoch),
         )
         wanted = islice(records, first, end)

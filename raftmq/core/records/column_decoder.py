@@ -36,6 +36,8 @@ class Columns(NamedTuple):
     headers: Iterable[tuple[Header, ...]]
     timestamps_ms: Iterable[int | None]
     """The timestamp is None where the producer set none."""
+    append_times_ms: Iterable[int]
+    """The append time of the batch, or for a mirrored record the one in its source."""
 
     def offsets(self, base: int) -> Sequence[int]:
         """Return the offsets of the records, given the batch's base offset."""
@@ -43,7 +45,7 @@ class Columns(NamedTuple):
         return range(base, base + len(deltas)) if isinstance(deltas, range) else [base + delta for delta in deltas]
 
 
-def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
+def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int = 0) -> Columns:
     """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
     record_set, raw = open_record_set(header, payload)
     joined, records = _joined(record_set, raw), record_set.records
@@ -56,12 +58,16 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
     deltas: Sequence[int] = range(len(records))
     if joined.offset_delta:
         deltas = [r.offset_delta if r.HasField("offset_delta") else n for n, r in enumerate(records)]
+    append_times_ms: Iterable[int] = repeat(append_time_ms)
+    if joined.source_append_time_ms:
+        append_times_ms = [record.source_append_time_ms or append_time_ms for record in records]
     return Columns(
         offset_deltas=deltas,
         keys=column(joined.key, lambda record: record.key if record.HasField("key") else None),
         values=column(joined.value, lambda record: record.value if record.HasField("value") else None),
         headers=_headers(joined.headers, records) if joined.HasField("headers") else repeat(()),
         timestamps_ms=column(joined.timestamp_ms, lambda record: record.timestamp_ms or None),
+        append_times_ms=append_times_ms,
     )
 
 

@@ -23,6 +23,7 @@ RECORDS = st.builds(
     timestamp_ms=st.sampled_from([0, 0, 1, 2**40]),
     offset_delta=st.none() | st.integers(0, 9),
     deliver_at_ms=st.sampled_from([0, 2**40]),
+    source_append_time_ms=st.sampled_from([0, 0, 2**40]),
 )
 
 
@@ -30,7 +31,7 @@ def expect_the_same(payloads: list[bytes]) -> None:
     """`payloads`: a serialised ``Record`` each."""
     raw = b"".join(b"\x0a" + varint(len(payload)) + payload for payload in payloads)
     batch = seal_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
-    columns = decode_columns(batch.header, batch.records)
+    columns = decode_columns(batch.header, batch.records, 7)
     expected = [
         (
             r.offset_delta if r.HasField("offset_delta") else position,
@@ -38,6 +39,7 @@ def expect_the_same(payloads: list[bytes]) -> None:
             r.value if r.HasField("value") else None,
             tuple((h.name, h.value) for h in r.headers),
             r.timestamp_ms or None,
+            r.source_append_time_ms or 7,
         )
         for position, r in enumerate(decode_records(batch.header, batch.records))
     ]
