@@ -166,3 +166,10 @@ def test_attributes_are_chosen_by_name_or_beginning() -> None:
 def test_what_may_pass_is_told_so_that_sdks_repeat_it(kind: type[errors.RaftmqError]) -> None:
     error = to_sqs_error(kind("now"))
     assert (error.status >= 500 or error.code == "RequestThrottled", error.is_senders_fault) == (True, False)
+
+
+def test_a_mirrored_fifo_message_keeps_its_id_but_a_republished_one_does_not() -> None:
+    headers = {record_mapping.ORIGIN: b"source"}
+    original = record_mapping.message_id(types_pb2.Record(), headers, b"source", 0, 7)
+    assert record_mapping.message_id(types_pb2.Record(source_append_time_ms=1), headers, b"standby", 0, 7) == original
+    assert record_mapping.message_id(types_pb2.Record(), headers, b"standby", 0, 7) != original
