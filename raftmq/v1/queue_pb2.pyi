@@ -1735,6 +1735,7 @@ class QueueCounts(_message.Message):
     BREAKER_OPENED_FIELD_NUMBER: _builtins.int
     OVERFLOWED_FIELD_NUMBER: _builtins.int
     PURGED_FIELD_NUMBER: _builtins.int
+    DONE_AFTER_UNFINISHED_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     ready: _builtins.int
     leased: _builtins.int
@@ -1773,6 +1774,10 @@ class QueueCounts(_message.Message):
     """Messages dropped or parked by QueueGroupSettings.depth, counted as above."""
     purged: _builtins.int
     """Messages removed by Purge, counted as above."""
+    done_after_unfinished: _builtins.int
+    """Messages after `lowest_unfinished` that are done. It may include transaction markers that are
+    old or have left the log. Nodes before API level 15 do not set it.
+    """
     @_builtins.property
     def breaker_open_until(self) -> _timestamp_pb2.Timestamp:
         """When the open circuit breaker's pause ends, by the partition leader's clock. It is unset if the
@@ -1805,12 +1810,15 @@ class QueueCounts(_message.Message):
         breaker_opened: _builtins.int = ...,
         overflowed: _builtins.int = ...,
         purged: _builtins.int = ...,
+        done_after_unfinished: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["breaker_open_until", b"breaker_open_until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_done_after_unfinished", b"_done_after_unfinished", "breaker_open_until", b"breaker_open_until", "done_after_unfinished", b"done_after_unfinished"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "breaker_open_until", b"breaker_open_until", "breaker_opened", b"breaker_opened", "breaker_trying", b"breaker_trying", "delayed", b"delayed", "done", b"done", "dropped", b"dropped", "expired", b"expired", "expired_leases", b"expired_leases", "leased", b"leased", "leases", b"leases", "lowest_unfinished", b"lowest_unfinished", "overflowed", b"overflowed", "parked", b"parked", "partition", b"partition", "purged", b"purged", "ready", b"ready", "retried", b"retried", "skipped", b"skipped", "start", b"start", "unrouted", b"unrouted", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_done_after_unfinished", b"_done_after_unfinished", "acked", b"acked", "breaker_open_until", b"breaker_open_until", "breaker_opened", b"breaker_opened", "breaker_trying", b"breaker_trying", "delayed", b"delayed", "done", b"done", "done_after_unfinished", b"done_after_unfinished", "dropped", b"dropped", "expired", b"expired", "expired_leases", b"expired_leases", "leased", b"leased", "leases", b"leases", "lowest_unfinished", b"lowest_unfinished", "overflowed", b"overflowed", "parked", b"parked", "partition", b"partition", "purged", b"purged", "ready", b"ready", "retried", b"retried", "skipped", b"skipped", "start", b"start", "unrouted", b"unrouted", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__done_after_unfinished: _TypeAlias = _typing.Literal["done_after_unfinished"]  # noqa: Y015
+    _WhichOneofArgType__done_after_unfinished: _TypeAlias = _typing.Literal["_done_after_unfinished", b"_done_after_unfinished"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__done_after_unfinished) -> _WhichOneofReturnType__done_after_unfinished | None: ...
 
 Global___QueueCounts: _TypeAlias = QueueCounts  # noqa: Y015
 

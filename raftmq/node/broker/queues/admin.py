@@ -453,6 +453,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
     if known is None:
         return queue_pb2.QueueCounts(partition=partition, unseen=unseen)
     counters = known.counters
+    unfinished = known.ready + known.waiting + known.leased + known.delayed + known.parked
     counts = queue_pb2.QueueCounts(
         partition=partition,
         ready=known.ready,
@@ -475,6 +476,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
         breaker_trying=depth.is_trying,
         overflowed=counters[QueueCounter.OVERFLOWED],
         purged=counters[QueueCounter.PURGED],
+        done_after_unfinished=max(0, depth.enqueued_from_floor - unfinished),
     )
     if depth.breaker_until_ms is not None and not depth.is_trying:
         counts.breaker_open_until.FromMilliseconds(depth.breaker_until_ms)

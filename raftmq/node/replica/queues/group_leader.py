@@ -424,7 +424,8 @@ class QueueGroupLeader:
         machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
         if state is None:
             return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
-        depth = GroupDepth(machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset))
+        counts, unseen = machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset)
+        depth = GroupDepth(counts, unseen, enqueued_from_floor=hidden.visible(counts.floor, state.frontier))
         until = state.breaker_until
         if not until:
             return depth

@@ -196,3 +196,5 @@ class GroupDepth(NamedTuple):
     closed."""
     is_trying: bool = False
     """Whether the breaker is half-open and lets one message through at a time."""
+    enqueued_from_floor: int = 0
+    """Number of enqueued records from the first unfinished one on, in any state."""
