@@ -369,12 +369,19 @@ Global___DeleteUserResponse: _TypeAlias = DeleteUserResponse  # noqa: Y015
 class ListUsersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    INCLUDE_VERIFIERS_FIELD_NUMBER: _builtins.int
+    include_verifiers: _builtins.bool
+    """Also return the verifiers of the passwords, to copy users to another cluster. Like a backup,
+    this needs WRITE on the cluster.
+    """
     def __init__(
         self,
+        *,
+        include_verifiers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_verifiers", b"include_verifiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -386,6 +393,9 @@ class ListUsersResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    HAS_VERIFIERS_FIELD_NUMBER: _builtins.int
+    has_verifiers: _builtins.bool
+    """The users have their verifiers. Nodes of earlier releases ignore `include_verifiers`."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -397,10 +407,11 @@ class ListUsersResponse(_message.Message):
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         users: _abc.Iterable[Global___User] | None = ...,
+        has_verifiers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_verifiers", b"has_verifiers", "header", b"header", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -412,20 +423,26 @@ class User(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     SCRAM_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    VERIFIERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def scram_credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramCredential]:
         """The SCRAM mechanisms with which the user can log in."""
+
+    @_builtins.property
+    def verifiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramVerifier]:
+        """Set only with `include_verifiers`."""
 
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         scram_credentials: _abc.Iterable[Global___ScramCredential] | None = ...,
+        verifiers: _abc.Iterable[Global___ScramVerifier] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "scram_credentials", b"scram_credentials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "scram_credentials", b"scram_credentials", "verifiers", b"verifiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

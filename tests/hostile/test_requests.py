@@ -22,6 +22,7 @@ def test_every_method_has_rows() -> None:
     harmless = {
         "/raftmq.internal.v1.Peer/Identify", "/raftmq.v1.Admin/ListTopics", "/raftmq.v1.Access/ListRules",
         "/raftmq.v1.Cluster/Balance", "/raftmq.v1.Access/ListAccessKeys", "/raftmq.v1.Admin/ListPolicies",
+        "/raftmq.v1.Access/ListUsers",
     }  # fmt: skip
     assert asks - blamed == harmless, "give each a row in table.py"
 

@@ -9,6 +9,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import asdict
 from operator import attrgetter
 from typing import Any
 
@@ -171,12 +172,18 @@ class AccessService:
         return access_pb2.DeleteUserResponse(header=self._view.controller_header())
 
     async def list_users(
-        self, _request: access_pb2.ListUsersRequest, context: CallContext
+        self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
         known = self._view.controller.image.users
         users = [access_pb2.User(name=name, scram_credentials=_credentials(known, name)) for name in known.names()]
-        return access_pb2.ListUsersResponse(header=self._view.controller_header(), users=users)
+        for user in users:
+            if request.include_verifiers and user.name in known.by_name:
+                for verifier in known.by_name[user.name].verifiers:
+                    user.verifiers.add(**asdict(verifier))
+        return access_pb2.ListUsersResponse(
+            header=self._view.controller_header(), users=users, has_verifiers=request.include_verifiers
+        )
 
     # -- access keys -------------------------------------------------------------------------------------------------
 

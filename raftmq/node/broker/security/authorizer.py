@@ -92,6 +92,10 @@ def _has_no_groups(request: Any, _caller: Caller, _image: MetadataImage) -> bool
     return not request.queue_groups
 
 
+def _omits_verifiers(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return not request.include_verifiers
+
+
 def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> bool:
     return bool(request.user == caller.name)
 
@@ -265,7 +269,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.SetUser": (Need(WRITE, CLUSTER, unless=_is_own_password),),
     "Access.AlterScramCredentials": _ADMINISTER,
     "Access.DeleteUser": _ADMINISTER,
-    "Access.ListUsers": _SEE_CLUSTER,
+    "Access.ListUsers": (*_SEE_CLUSTER, Need(WRITE, CLUSTER, unless=_omits_verifiers)),
     # Not even for oneself: it would turn a temporary certificate or token into permanent access.
     "Access.CreateAccessKey": _ADMINISTER,
     "Access.DeleteAccessKey": _ADMINISTER,
@@ -368,7 +372,7 @@ class Authorizer:
         self.audit = audit
         self.administrative = {full_name(name) for name, needs in NEEDS.items() if _changes(needs)} - {
             full_name("Backup.ReadLog"),  # thousands of calls, each after a GetLogEnd
-            full_name("Mirrors.AppendMirrored"),  # a mirror calls these two all the time
+            full_name("Mirrors.AppendMirrored"),  # a mirror calls these all the time
             full_name("Mirrors.ReportSource"),
         }
         """Methods whose every call is in the audit log."""
