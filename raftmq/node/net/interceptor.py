@@ -14,9 +14,9 @@ import asyncio
 import inspect
 import secrets
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import grpc
@@ -70,6 +70,8 @@ class CallLimits:
     """Maximum number of concurrent calls, including streams and long polls."""
     arrival_s: float = 30.0
     """How long the request of a unary call may take to arrive after its headers."""
+    extra_bytes: Mapping[str, int] = field(default_factory=dict)
+    """By how much the requests of single methods may exceed `message_bytes`."""
 
 
 class CallCounts:
@@ -172,7 +174,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             data = await self._arrivals.message(context)
             if data is None:
                 raise InvalidArgument("the call ended without a request")
-            return await behaviour(self._parsed(data, parse), context)
+            return await behaviour(self._parsed(method, data, parse), context)
 
         return call
 
@@ -182,7 +184,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             arrives."""
             data = await self._arrivals.message(context)
             while data is not None:
-                message = self._parsed(data, parse)
+                message = self._parsed(method, data, parse)
                 del data
                 yield message
                 del message
@@ -196,9 +198,9 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
         return call
 
-    def _parsed(self, data: bytes, parse: Parse) -> Any:
-        if len(data) > self._limits.message_bytes:
-            raise MessageTooLarge(f"the request has {len(data)} bytes, but the limit is {self._limits.message_bytes}")
+    def _parsed(self, method: str, data: bytes, parse: Parse) -> Any:
+        if len(data) > (limit := self._limits.message_bytes + self._limits.extra_bytes.get(method, 0)):
+            raise MessageTooLarge(f"the request has {len(data)} bytes, but the limit is {limit}")
         try:
             return parse(data)
         except DecodeError:

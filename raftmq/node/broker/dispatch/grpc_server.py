@@ -79,6 +79,12 @@ BARE_FACTOR = 2
 """gRPC's own limits are this multiple of raftmq's. A request above raftmq's limit gets an error with raftmq's trailers,
 but one above gRPC's limit gets only a bare status."""
 
+EXTRA_BYTES = {
+    f"/raftmq.v1.Mirrors/{method}": (1024 + 64) * 1024 for method in ("AppendMirrored", "VerifySeals", "SignRecords")
+}
+"""An AMQP message may have a body of ``limits.max_message_bytes``. This leaves room for its headers and for the
+request, so that it can be mirrored into a cluster with the same limit."""
+
 UNREAD_BYTES = 512 * 1024
 """Bytes that a client may send before its request is read, on a node with a memory limit."""
 
@@ -149,7 +155,7 @@ class ClientServer:
         )
         self._watch: asyncio.Task[None] | None = None
         self._dispatcher = dispatcher
-        self._limits = CallLimits(max_message_bytes, max_concurrent_calls)
+        self._limits = CallLimits(max_message_bytes, max_concurrent_calls, extra_bytes=EXTRA_BYTES)
         self._max_connections = max_connections
         self._budget = MemoryBudget(0) if budget is None else budget
         self._reflection = reflection
