@@ -111,6 +111,7 @@ def test_consumers_and_queue_groups_skip_gaps_of_billions() -> None:
         await mirrored_topic(client, records_at(*offsets, end=offsets[-1] + 3))
         assert await read(client, COPY) == [(at, b"%d" % at) for at in offsets]
         await client.queues.set_group(COPY, "work")
+        await Destination(client).promote(COPY)
         async with client.queue(COPY, "work") as worker:
             for offset in offsets:
                 message = await worker.get(5_000)

@@ -157,6 +157,8 @@ class ReceiveMethod:
         The request has already passed `target`.
         """
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        if topic.mirror_source and not request.leave:
+            return await self._wait_for_promotion(request, context)
         if not request.HasField("partition"):
             context = context.narrowed(_limit_ms(request))
             response = await self._from_any(topic, request, context)
@@ -198,6 +200,19 @@ class ReceiveMethod:
             response.acked.SetInParent()
             add_statuses(response.acked, statuses)
         return response
+
+    async def _wait_for_promotion(
+        self, request: queue_pb2.ReceiveRequest, context: CallContext
+    ) -> queue_pb2.ReceiveResponse:
+        """Answer for a mirrored topic as for an empty queue, because the source's workers handle its messages. A long
+        poll ends with the promotion, so a worker that has connected early then starts at once.
+        """
+        controller = self._view.controller
+        with suppress(TimeoutError):
+            async with asyncio.timeout(context.wait_ms(max_wait_ms(request)) / 1000):
+                while (topic := controller.image.topics.get(request.topic)) and topic.mirror_source:
+                    await controller.change()
+        return queue_pb2.ReceiveResponse(header=self._view.header())
 
     async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
         """Return the queue group of a Receive request, creating it if needed. Return None if the group does not exist
