@@ -51,17 +51,32 @@ class Seals:
         if name == SQS_SEAL:
             record.headers.add(name=name, value=_checksum(record))
         if self.secret:
-            record.headers.add(name=name, value=self._seal(name, record))
+            record.headers.add(name=name, value=self.sign(name, record))
 
     def vouch_for(self, name: str, record: types_pb2.Record, append_time_ms: int) -> bool:
         """Return whether the record headers that the HMAC signature header `name` protects can be trusted."""
         if not self.required_since_ms or append_time_ms < self.required_since_ms:
             return True
-        found = [header.value for header in record.headers if header.name == name]
-        return bool(found) and hmac.compare_digest(found[-1], self._seal(name, record))
+        return self.has_signed(name, record)
 
-    def _seal(self, name: str, record: types_pb2.Record) -> bytes:
+    def has_signed(self, name: str, record: types_pb2.Record) -> bool:
+        """Return whether the record's seal `name` was made with this cluster's secret."""
+        found = [header.value for header in record.headers if header.name == name]
+        return bool(found and self.secret) and hmac.compare_digest(found[-1], self.sign(name, record))
+
+    def sign(self, name: str, record: types_pb2.Record) -> bytes:
         return hmac.digest(self.secret, _content(name, record), "sha256").hex()[:_DIGITS].encode()
+
+
+def seal_names(record: types_pb2.Record) -> list[str]:
+    """Return the names of the seals that a record has, whether they are valid or not."""
+    last = {header.name: header.value for header in record.headers if header.name in SEAL_HEADERS}
+    return [name for name, value in last.items() if len(value) == _DIGITS]
+
+
+def replace_seal(name: str, record: types_pb2.Record, value: bytes) -> None:
+    """Replace a seal that the record has. No seal covers another, so the others stay valid."""
+    [header for header in record.headers if header.name == name][-1].value = value
 
 
 def is_altered_copy(record: types_pb2.Record) -> bool:
