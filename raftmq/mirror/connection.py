@@ -7,9 +7,10 @@ from collections.abc import Collection
 from raftmq.client._net.router import Reply, Request, Select
 from raftmq.client.client import Client
 from raftmq.client.retry import may_retry_read, may_retry_write
+from raftmq.common.auth.acl_rules import ANY_NAME, BASIC_RESOURCES, Resource
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS
 from raftmq.mirror.source import Bounds, Commit, Partition
-from raftmq.v1 import broker_pb2, groups_pb2
+from raftmq.v1 import access_pb2, broker_pb2, groups_pb2, rules_pb2
 
 
 class Connection:
@@ -43,6 +44,19 @@ class Connection:
         if not self._router.metadata.image.has_partition(topic, partition):
             await self._router.refresh_quietly(TIMEOUT_MS)
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=TIMEOUT_MS + wait_ms)
+
+    async def user(self) -> str:
+        """Return the name of the caller's user, or "" if it is anonymous."""
+        return (await self.read(lambda node: node.access.WhoAmI, access_pb2.WhoAmIRequest())).user
+
+    async def hidden_from(self, user: str) -> set[Resource]:
+        """Return the kinds of resources whose lists may be incomplete, because `user` may not describe them all."""
+        listed = await self.read(lambda node: node.access.ListRules, rules_pb2.ListRulesRequest(user=user))
+        if not listed.are_enforced or user in listed.administrators:
+            return set()
+        allowed = {rule.resource for rule in listed.rules if rule.name == ANY_NAME and set(rule.allow) - set(rule.deny)}
+        denied = {rule.resource for rule in listed.rules if rules_pb2.ACCESS_OPERATION_DESCRIBE in rule.deny}
+        return {one for one in BASIC_RESOURCES if one.value not in allowed - denied}
 
     async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
         request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)

@@ -105,6 +105,7 @@ class Destination(Connection):
         source_end: int,
         queues: Mapping[str, int],
         failed_groups: int = 0,
+        comparison: mirrors_pb2.Comparison | None = None,
     ) -> None:
         request = mirrors_pb2.ReportSourceRequest(
             topic=topic.name,
@@ -113,6 +114,7 @@ class Destination(Connection):
             source_end_offset=source_end,
             queue_positions=[mirrors_pb2.QueuePosition(group=group, offset=at) for group, at in queues.items()],
             failed_groups=failed_groups,
+            comparison=comparison,
         )
         await self.to_leader(topic.name, partition, lambda node: node.mirrors.ReportSource, request)
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import confluent_kafka
@@ -15,10 +17,11 @@ from confluent_kafka import admin as _admin
 from confluent_kafka.admin import AdminClient
 
 from raftmq.common.settings_schema import Value
-from raftmq.errors import InvalidArgument
+from raftmq.errors import InvalidArgument, Unavailable
+from raftmq.mirror.findings import Finding, Kind
 from raftmq.mirror.kafka_reader import KafkaReader, translate
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
-from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic, Warn
+from raftmq.mirror.source import Bounds, Commit, MirrorError, QueuePosition, Slice, SourceGroup, SourceTopic, Warn
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE
 
@@ -33,6 +36,8 @@ _NOT_COPIED = (
     "leader.replication.throttled.replicas",
 )
 """These describe the source's brokers."""
+_KEPT_FOREVER = {topic_configs.CLEANUP: "delete", topic_configs.RETENTION_MS: "-1", topic_configs.RETENTION_BYTES: "-1"}
+"""What an empty ``cleanup.policy`` means, whatever the retention is."""
 
 
 @asynccontextmanager
@@ -83,6 +88,8 @@ class KafkaSource:
     consumer.
     """
 
+    cluster = None
+
     def __init__(self, admin: AdminClient, config: Mapping[str, Any], warn: Warn) -> None:
         self._admin = admin
         self._warn = warn
@@ -103,15 +110,19 @@ class KafkaSource:
         if not names:
             return []
         identities = await self._identities(names)
-        resources = [kafka_admin.ConfigResource("topic", name) for name in names]
-        configs = await _results(self._admin.describe_configs(resources, request_timeout=TIMEOUT_S))
-        return [
-            SourceTopic(
-                name, identities[name], len(metadata.topics[name].partitions), self._settings(name, configs[key])
-            )
-            for name, key in zip(names, resources, strict=True)
-            if name in identities
-        ]
+        resources = [kafka_admin.ConfigResource("topic", name) for name in names if name in identities]
+        futures = self._admin.describe_configs(resources, request_timeout=TIMEOUT_S) if resources else {}
+        topics = []
+        for key, future in futures.items():
+            topic = SourceTopic(key.name, identities[key.name], len(metadata.topics[key.name].partitions), {})
+            try:
+                settings, findings = read_configs(key.name, (await _results({key: future}))[key])
+                topics.append(replace(topic, settings=settings, findings=findings))
+                for finding in findings:
+                    self._warn(finding.text)
+            except MirrorError as error:
+                topics.append(replace(topic, failure=error))
+        return topics
 
     async def _identities(self, names: Collection[str]) -> dict[str, str]:
         """Return a string with the cluster id and topic id for each existing topic in `names`, to detect recreation.
@@ -121,28 +132,6 @@ class KafkaSource:
         futures = self._admin.describe_topics(confluent_kafka.TopicCollection(list(names)), request_timeout=TIMEOUT_S)
         described = await _results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
         return {name: f"Kafka cluster {self._cluster_id}, topic id {one.topic_id}" for name, one in described.items()}
-
-    def _settings(self, topic: str, entries: Mapping[str, Any]) -> dict[str, Value]:
-        """Translate a Kafka topic's configs to raftmq's topic settings.
-
-        Configs that take effect in raftmq are copied even if they are broker defaults.
-        """
-        configs: dict[str, str] = {}
-        for name, entry in entries.items():
-            is_own = kafka_admin.ConfigSource(entry.source) is kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG
-            if name in _NOT_COPIED or entry.value is None:
-                continue
-            if (name, entry.value) == (TIMESTAMP_TYPE, LOG_APPEND_TIME):
-                self._warn(f"topic {topic} is mirrored without {LOG_APPEND_TIME}, so that it keeps its timestamps")
-            elif name in topic_configs.NAMES or (is_own and name in STORED):
-                try:
-                    topic_configs.read([(name, entry.value)], replicas=1)
-                    configs[name] = entry.value
-                except InvalidArgument as error:
-                    self._warn(f"a config of topic {topic} is not copied: {error.message}")
-            elif is_own:
-                self._warn(f"the config {name} of topic {topic} is not copied, because raftmq does not have it")
-        return {"kafka_settings": "", **topic_configs.read(configs.items(), replicas=1)}
 
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
         async def offsets(spec: Any) -> dict[int, int]:
@@ -168,24 +157,71 @@ class KafkaSource:
         Offset metadata is omitted, because confluent-kafka can return it with stray bytes at its end.
         """
 
-        async def describe(group: Any) -> SourceGroup:
-            request = [confluent_kafka.ConsumerGroupTopicPartitions(group.group_id)]
+        async def describe(group: str) -> SourceGroup:
+            request = [confluent_kafka.ConsumerGroupTopicPartitions(group)]
             futures = self._admin.list_consumer_group_offsets(request, request_timeout=TIMEOUT_S)
+            try:
+                results = await _results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)
+            except MirrorError as error:  # Kafka lists all groups to a user who may describe the cluster.
+                return SourceGroup(group, False, {}, str(error), is_forbidden=True)
+            except Unavailable as error:
+                return SourceGroup(group, False, {}, error.message)
+            found = [one for result in results.values() for one in result.topic_partitions if one.topic in topics]
+            errors = "; ".join(sorted({one.error.str() for one in found if one.error is not None}))
             commits = {
                 (one.topic, one.partition): Commit(one.offset, "")
-                for found in (await _results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)).values()
-                for one in found.topic_partitions
-                if one.topic in topics and one.error is None and one.offset >= 0
+                for one in found
+                if one.error is None and one.offset >= 0
             }
-            return SourceGroup(group.group_id, group.state is ConsumerGroupState.STABLE, commits)
+            return SourceGroup(group, states.get(group) is ConsumerGroupState.STABLE, commits, errors)
 
         listed = (await _results({"": self._admin.list_consumer_groups(request_timeout=TIMEOUT_S)}))[""]
         if listed.errors:  # with a partial list, a promotion would conclude that all offsets are copied
             raise translate(listed.errors[0])
-        return await for_each(listed.valid, describe)
+        states = {group.group_id: group.state for group in listed.valid}
+        return await for_each(sorted(states.keys() | await asyncio.to_thread(self._all_group_names)), describe)
 
-    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+    def _all_group_names(self) -> set[str]:
+        """List the groups of every type. Only this deprecated call of librdkafka includes those of Kafka Streams."""
+        try:
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                return {str(group.id) for group in self._admin.list_groups(timeout=TIMEOUT_S)}
+        except KafkaException as error:
+            raise translate(error.args[0]) from None
+
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         return {}
+
+
+def read_configs(topic: str, entries: Mapping[str, Any]) -> tuple[dict[str, Value], list[Finding]]:
+    """Translate a Kafka topic's configs to raftmq's topic settings, and report those that are not copied.
+
+    Configs that take effect in raftmq are copied even if they are broker defaults.
+    """
+    configs: dict[str, str] = {}
+    findings: list[Finding] = []
+    values = {name: entry.value for name, entry in entries.items()}
+    if values.get(topic_configs.CLEANUP) == "":
+        values |= _KEPT_FOREVER
+    for name, entry in entries.items():
+        is_own = kafka_admin.ConfigSource(entry.source) is kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG
+        value, reason, is_limit = values[name], "", True
+        if name in _NOT_COPIED or value is None:
+            continue
+        if (name, value) == (TIMESTAMP_TYPE, LOG_APPEND_TIME):
+            reason = f"{LOG_APPEND_TIME} would replace the copied timestamps"
+        elif name in topic_configs.NAMES or (is_own and name in STORED):
+            try:
+                topic_configs.read([(name, value)], replicas=1)
+                configs[name] = value
+            except InvalidArgument as error:
+                reason, is_limit = error.message, name not in topic_configs.NAMES or name == topic_configs.BATCH_BYTES
+        elif is_own:
+            reason = "raftmq does not have it"
+        if reason:
+            text = f"the config {name} of topic {topic} is not copied: {reason}"
+            findings.append(Finding(Kind.SETTINGS, text, topic, is_limit=is_limit))
+    return {"kafka_settings": "", **topic_configs.read(configs.items(), replicas=1)}, findings
 
 
 async def _results(futures: Mapping[Any, Future[Any]], missing: int | None = None) -> dict[Any, Any]:

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import filterfalse
 from typing import NamedTuple
 
 from raftmq.common import grpc_status
-from raftmq.errors import GroupNotEmpty, InvalidArgument, MirrorFenced, PreconditionFailed, RaftmqError, UnknownGroup
+from raftmq.errors import (
+    GroupNotEmpty,
+    InvalidArgument,
+    MirrorFenced,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftmqError,
+    UnknownGroup,
+)
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.rpc_helpers import for_each
+from raftmq.mirror.findings import Finding, Kind
+from raftmq.mirror.rpc_helpers import for_each, is_transient
 from raftmq.mirror.source import Commit, Partition, Source, SourceGroup, Warn
 from raftmq.v1 import groups_pb2
 
@@ -43,8 +52,10 @@ class OffsetCopier:
     """
 
     def __init__(self, source: Source, destination: Destination, warn: Warn) -> None:
+        self.findings: dict[str, list[Finding]] = {}
+        """The groups whose offsets differ or are unknown after the last pass, by topic."""
         self.failed_groups: Counter[str] = Counter()
-        """The number of groups whose offsets the destination rejected in the last pass, by topic."""
+        """The number of those groups that are differences and not limits, by topic."""
         self._source = source
         self._destination = destination
         self._warn = warn
@@ -53,20 +64,30 @@ class OffsetCopier:
 
     async def copy(self, ends: Mapping[Partition, int], topic_ids: Mapping[str, int]) -> None:
         """Copy the committed offsets of all consumer groups. `ends` says how far each partition has been copied."""
-        groups = [group for group in await self._source.consumer_groups(topic_ids.keys()) if group.commits]
+        listed = await self._source.consumer_groups(topic_ids.keys())
+        groups = [group for group in listed if group.commits]
         self._previous = {group.name: self._previous.get(group.name, group.commits) for group in groups}
         present = dict(await for_each(groups, self._committed))
         if any(self._changes(group, present[group.name], ends).backward for group in groups):
             groups = [group for group in await self._source.consumer_groups(topic_ids.keys()) if group.name in present]
 
-        async def copy_group(group: SourceGroup) -> set[str]:
-            return await self._copy_group(group, self._changes(group, present[group.name], ends), topic_ids)
+        async def copy_group(group: SourceGroup) -> list[Finding]:
+            return await self._copy_group(group, present[group.name], ends, topic_ids)
 
-        self.failed_groups = Counter(topic for topics in await for_each(groups, copy_group) for topic in topics)
+        findings = [finding for found in await for_each(groups, copy_group) for finding in found]
+        unreadable = [_unreadable(group) for group in listed if group.error]
+        self.findings = {topic: list(unreadable) for topic in topic_ids}
+        for finding in findings:
+            self.findings[finding.topic].append(finding)
+        self.failed_groups = Counter(
+            topic for topic, found in self.findings.items() for one in found if not one.is_limit
+        )
+        for finding in (*unreadable, *(one for one in findings if not one.is_limit)):
+            self._warn(finding.text)
 
     async def _committed(self, group: SourceGroup) -> tuple[str, Mapping[Partition, Commit]]:
         """Return the consumer group's name, and its committed offsets in the destination."""
-        with suppress(UnknownGroup, InvalidArgument):  # an invalid name is reported when its commit fails
+        with suppress(UnknownGroup, InvalidArgument, PermissionDenied):  # they are reported when the commit fails
             return group.name, await self._destination.committed(group.name)
         return group.name, {}
 
@@ -87,20 +108,43 @@ class OffsetCopier:
                 changes.forward[key] = wanted
         return changes
 
-    async def _copy_group(self, group: SourceGroup, changes: _Changes, topic_ids: Mapping[str, int]) -> set[str]:
-        """Commit a consumer group's changed offsets in the destination, and return the topics for which that failed."""
+    async def _copy_group(
+        self,
+        group: SourceGroup,
+        present: Mapping[Partition, Commit],
+        ends: Mapping[Partition, int],
+        topic_ids: Mapping[str, int],
+    ) -> list[Finding]:
+        """Commit a consumer group's changed offsets in the destination, and return where they still differ.
+
+        An offset that is ahead here is only a limit, because that is what a consumer causes that has moved early.
+        """
+
+        def findings(keys: Iterable[Partition], problem: str, *, is_limit: bool = False) -> list[Finding]:
+            subject = f"the offsets of consumer group {group.name} in topic"
+            return [
+                Finding(Kind.OFFSETS, f"{subject} {topic} {problem}", topic, group.name, is_limit)
+                for topic in sorted({topic for topic, _ in keys})
+            ]
+
+        changes = self._changes(group, present, ends)
+        ahead = {key for key, one in group.commits.items() if key in present and present[key].offset > one.offset}
+        failed: list[Finding] = []
         try:
             await self._commit(group.name, changes.forward, topic_ids, rewind=False)
             await self._commit(group.name, changes.backward, topic_ids, rewind=True)
             self._previous[group.name] = group.commits
+            ahead -= changes.backward.keys()
         except GroupNotEmpty:
-            self._warn(
-                f"the offsets of consumer group {group.name} are not copied while it has members in this cluster"
+            behind = (
+                key for key, one in changes.forward.items() if key not in present or present[key].offset < one.offset
             )
-        except (InvalidArgument, PreconditionFailed) as error:
-            self._warn(f"the offsets of consumer group {group.name} cannot be copied: {error.message}")
-            return {topic for topic, _ in (*changes.forward, *changes.backward)}
-        return set()
+            failed = findings(behind, "are not copied while it has members in this cluster: stop them for a moment")
+        except RaftmqError as error:
+            if is_transient(error):
+                raise
+            failed = findings((*changes.forward, *changes.backward), f"cannot be copied: {error.message}")
+        return failed + findings(ahead, "are ahead of the source's, and are kept", is_limit=True)
 
     async def _commit(
         self, group: str, commits: Mapping[Partition, Commit], topic_ids: Mapping[str, int], *, rewind: bool
@@ -122,6 +166,11 @@ class OffsetCopier:
                 errors = [error]
             if failure := next(filterfalse(_is_superseded, errors), None):
                 raise failure
+
+
+def _unreadable(group: SourceGroup) -> Finding:
+    text = f"offsets of consumer group {group.name} cannot be read: {group.error}"
+    return Finding(Kind.OFFSETS, text, group=group.name, is_limit=group.is_forbidden)
 
 
 def _is_superseded(error: RaftmqError) -> bool:

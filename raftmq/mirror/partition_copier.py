@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
+from collections.abc import Mapping
 from contextlib import aclosing
 
 from raftmq.common.health.types import TopicDescription
+from raftmq.core.records.header_signatures import SEAL_HEADERS
 from raftmq.core.records.kafka_batch import timestamp_of
-from raftmq.errors import MirrorFenced, RaftmqError, UnexpectedOffset
+from raftmq.errors import MessageTooLarge, MirrorFenced, PreconditionFailed, RaftmqError, UnexpectedOffset
 from raftmq.mirror.batch_builder import pack, parse_record
 from raftmq.mirror.destination import Destination, LastRecord
-from raftmq.mirror.rpc_helpers import is_transient
+from raftmq.mirror.rpc_helpers import TIMEOUT_MS, is_transient
+from raftmq.mirror.seal_renewal import SealRenewer
 from raftmq.mirror.source import Bounds, MirrorError, Slice, Source, SourceChanged, SourceTopic, Warn
 from raftmq.v1 import types_pb2
 
@@ -35,18 +38,24 @@ class PartitionCopier:
         warn: Warn,
         *,
         skip_deleted: bool = False,
+        seals: SealRenewer | None = None,
     ) -> None:
         self.source_topic = source_topic
         self.position: int | None = None
         """Everything before this offset is committed in the destination. It is None until that is known."""
         self.source_end = 0
         self.copied_records = 0
+        self.has_started = False
+        """Whether it has checked that the source continues where the copy ends."""
+        self.is_working = False
+        """Whether it has appended records, or has found that there are none to append."""
         self._source = source
         self._destination = destination
         self._topic = topic
         self._partition = partition
         self._warn = warn
         self._skip_deleted = skip_deleted
+        self._seals = seals
         self._name = f"{topic.name}/{partition}"
 
     @property
@@ -64,6 +73,12 @@ class PartitionCopier:
                 return
             except UnexpectedOffset:
                 pass  # a retried append had succeeded, or a second mirror is running
+            except MessageTooLarge as error:
+                raise MirrorError(
+                    f"the record at or after offset {self.position} of {self._name} is too large: {error.message}",
+                    "raise limits.max_message_bytes in this cluster, or delete the record in the source and use "
+                    "--skip-deleted",
+                ) from None
             except RaftmqError as error:
                 if not is_transient(error):
                     raise
@@ -88,10 +103,12 @@ class PartitionCopier:
         if last is not None and last.offset < bounds.start:
             last = None
         if copied.end < bounds.start:
-            self._expect_no_loss(copied, bounds)
+            await self._expect_no_loss(copied, bounds)
             held = await self._source.held_messages(self.source_topic, partition, copied.end, bounds.start)
             if held.records:
                 await self._append(held)
+        self.has_started = True
+        self.is_working |= last is None and bounds.end <= max(copied.end, bounds.start)
         first = max(copied.end, bounds.start) if last is None else last.offset
         async with aclosing(self._source.read(self.source_topic, partition, first)) as slices:
             async for found in slices:
@@ -99,15 +116,30 @@ class PartitionCopier:
                     self._expect_same(last, found)
                     last = None
                 await self._append(found)
+                self.is_working |= last is None and (found.end > copied.end or copied.end == bounds.end)
 
-    def _expect_no_loss(self, copied: Bounds, bounds: Bounds) -> None:
+    async def _expect_no_loss(self, copied: Bounds, bounds: Bounds) -> None:
         """Raise MirrorError if the source has deleted records that the mirrored topic should have."""
-        if copied.end == 0 or self.source_topic.deletes_acknowledged:
+        if self.source_topic.deletes_acknowledged:
+            return
+        if copied.end == 0 and not await self._was_followed_from_the_start():
+            self._warn(f"the copy of {self._name} begins at offset {bounds.start}, where the source's log begins")
             return
         loss = f"the source of {self._name} deleted offsets {copied.end} to {bounds.start - 1} before they were copied"
         if not self._skip_deleted:
             raise MirrorError(loss, "--skip-deleted continues without them; a longer retention prevents this")
         self._warn(loss)
+
+    async def _was_followed_from_the_start(self) -> bool:
+        """Return whether a mirror has reported this partition while it was empty in the source."""
+        try:
+            described = await self._destination.describe(self._topic.name)
+        except PreconditionFailed:
+            raise MirrorFenced(f"topic {self._topic.name} was promoted") from None
+        return any(
+            one.partition == self._partition and one.HasField("report_age") and not one.source_end_offset
+            for one in described.partitions
+        )
 
     def _expect_same(self, last: LastRecord, found: Slice) -> None:
         """Raise SourceChanged if the last copied record is missing or different in the source.
@@ -129,16 +161,47 @@ class PartitionCopier:
     async def _append(self, found: Slice) -> None:
         assert self.position is not None
         self.source_end = max(self.source_end, found.end)
+        if self._seals is not None:
+            await self._seals.renew(self.source_topic.name, found)
         for append in pack(found, self.position):
             await self._destination.append(self._topic, self._partition, append, self.source_end)
             self.position = append.end_offset
             self.copied_records += 0 if append.batch is None else append.batch.header.count
 
 
+async def continues_source(
+    source: Source,
+    destination: Destination,
+    source_topic: SourceTopic,
+    topic: TopicDescription,
+    source_bounds: Mapping[int, Bounds],
+) -> bool:
+    """Return whether a writable topic has the last record of each source partition at its offset, as a copy has that
+    was complete when it was promoted. Raises MirrorError, RaftmqError or TimeoutError if that cannot be told.
+    """
+    numbers = range(source_topic.partitions)
+    if source_topic.failure is not None or len(topic.partitions) < len(numbers):
+        return False
+    own = await destination.bounds(topic.name, topic.topic_id, numbers)
+    for number, bounds in source_bounds.items():
+        if own[number].end < bounds.end:
+            return False
+        if bounds.start == bounds.end:
+            continue
+        last = await destination.last_record(topic, number, Bounds(max(own[number].start, bounds.start), bounds.end))
+        if last is None or last.offset >= bounds.end:
+            return False
+        async with asyncio.timeout(TIMEOUT_MS / 1000), aclosing(source.read(source_topic, number, last.offset)) as read:
+            found = await anext(read, Slice(0))
+        if found.offsets[:1] != [last.offset] or _content(parse_record(found.records[0])) != _content(last.record):
+            return False
+    return True
+
+
 def _content(record: types_pb2.Record) -> tuple[object, ...]:
     """Return the key, value, headers and timestamp by which a copied record is compared with its source.
 
-    The timestamp is in seconds, because log compaction rounds append times.
+    The timestamp is in seconds, because log compaction rounds append times. Seals differ between clusters.
     """
-    headers = [(header.name, header.value) for header in record.headers]
+    headers = [(header.name, header.value) for header in record.headers if header.name not in SEAL_HEADERS]
     return record.key, record.value, headers, timestamp_of(record, 0) // 1000

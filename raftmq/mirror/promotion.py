@@ -8,14 +8,16 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from math import inf
+from typing import NamedTuple
 
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.findings import Finding, Kind, from_wire
 from raftmq.mirror.rpc_helpers import for_each
 from raftmq.v1 import mirrors_pb2
 
 POLL_S = 0.2
-SILENT_MS = 30_000
-"""A mirror that has not reported for this long is not waited for."""
 REPORTS = 3
 """The number of reports that prove a copy complete. The first may come from a pass that read the source before the wait
 began. The second has the source's final end. The pass of the third has copied the groups' positions up to that end."""
@@ -46,6 +48,8 @@ class TopicStatus:
     topic_id: int
     source: str
     partitions: tuple[PartitionStatus, ...]
+    findings: tuple[Finding, ...] | None = None
+    """What the mirror found when it last compared both sides, or None if the leader has no such report."""
 
     @property
     def lag(self) -> int:
@@ -68,7 +72,9 @@ async def describe_topics(destination: Destination, names: Sequence[str]) -> lis
     async def describe(name: str) -> TopicStatus:
         described = await destination.describe(name)
         partitions = tuple(map(_partition, described.partitions))
-        return TopicStatus(name, described.topic_id, described.mirror_source, partitions)
+        first = described.partitions[0]
+        findings = from_wire(first.comparison) if first.HasField("comparison") else None
+        return TopicStatus(name, described.topic_id, described.mirror_source, partitions, findings)
 
     return await for_each(names, describe)
 
@@ -86,26 +92,87 @@ def _partition(wire: mirrors_pb2.MirroredPartition) -> PartitionStatus:
     )
 
 
-async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:
-    """Wait until a running mirror confirms that the topics are copied completely, and return whether it did.
+def _reported(topics: Sequence[TopicStatus]) -> list[TopicStatus]:
+    """Leave out the topics that the mirror has given up, according to a report that is newer than their own."""
+    given_up: dict[str, float] = {}
+    for topic in topics:
+        for finding in topic.findings or ():
+            if finding.kind == Kind.TOPICS and not finding.is_limit:
+                given_up[finding.topic] = min(given_up.get(finding.topic, inf), _age_ms(topic))
+    return [topic for topic in topics if given_up.get(topic.topic, inf) >= _age_ms(topic)]
+
+
+def _age_ms(topic: TopicStatus) -> float:
+    return inf if topic.report_age_ms is None else topic.report_age_ms
+
+
+def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",)) -> list[Finding]:
+    """Return what the last reports of `topics` say about the topics that match `patterns`, and about the cluster."""
+    found: set[Finding] = set()
+    current = {topic.topic for topic in _reported(topics)}
+    for topic in topics:
+        found |= {one for one in topic.findings or () if topic.topic in current or one.topic == topic.topic}
+        if topic.findings is None and topic.failed_groups:
+            text = f"the offsets of consumer groups ({topic.failed_groups}) in topic {topic.topic} could not be copied"
+            found.add(Finding(Kind.OFFSETS, text, topic.topic))
+    return sorted(one for one in found if not one.topic or any(fnmatchcase(one.topic, wanted) for wanted in patterns))
+
+
+def is_compared(topics: Sequence[TopicStatus]) -> bool:
+    """Return whether the last reports had a comparison. Mirrors and nodes of earlier releases have none."""
+    return all(topic.findings is not None for topic in _reported(topics))
+
+
+class Confirmation(NamedTuple):
+    """The outcome of waiting for a mirror."""
+
+    topics: list[TopicStatus]
+    is_confirmed: bool
+    """Whether the mirror has copied the records of every topic that it has not given up, and compared the rest."""
+    silent: list[str]
+    """The topics that it has neither reported nor given up during the wait."""
+
+
+async def wait_for_mirror(
+    destination: Destination, names: Sequence[str], timeout_s: float, *, is_source_live: bool = False
+) -> Confirmation:
+    """Wait until a running mirror confirms that the records of the topics are copied, and its findings have settled.
 
     A lag of 0 alone proves nothing, because it refers to the source as it was at the last report. The source may also
-    still be growing, so the count of reports starts again whenever its end offset moves.
+    still be growing, so the count of reports starts again whenever its end offset moves. With `is_source_live`, only
+    the records up to the first new report are waited for.
+
+    A difference must be in two reports in a row, because the mirror may just be correcting it.
     """
     loop = asyncio.get_running_loop()
-    since, reports, ends = loop.time(), 0, list[int]()
+    topics = await describe_topics(destination, names)
+    began = since = loop.time()
+    silent = list(names)
+    reports, ends, previous = 0, dict[tuple[str, int], int](), None
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while reports < REPORTS:
+            while True:
                 await asyncio.sleep(POLL_S)
-                waited_ms = (loop.time() - since) * 1000
+                waited_ms, total_ms = (loop.time() - since) * 1000, (loop.time() - began) * 1000
                 topics = await describe_topics(destination, names)
-                ages = [topic.report_age_ms for topic in topics]
-                if any(age is not None and age > SILENT_MS for age in ages):
-                    return False
-                previous, ends = ends, [one.source_end_offset for topic in topics for one in topic.partitions]
-                if ends != previous or any(topic.lag for topic in topics):
-                    since, reports = loop.time(), 0
-                elif all(age is not None and age < waited_ms for age in ages):
-                    since, reports = loop.time(), reports + 1
-    return reports >= REPORTS
+                reported = _reported(topics)
+                silent = [topic.topic for topic in reported if _age_ms(topic) >= total_ms]
+                partitions = {(topic.topic, one.partition): one for topic in reported for one in topic.partitions}
+                latest = {key: one.source_end_offset for key, one in partitions.items()}
+                if not is_source_live and (latest != ends or any(topic.lag for topic in reported)):
+                    since, reports, ends = loop.time(), 0, latest
+                elif all(_age_ms(topic) < waited_ms for topic in reported):
+                    since, reports, ends = loop.time(), reports + 1, latest | ends
+                    subjects = {(one.kind, one.topic, one.group) for one in findings_of(topics) if not one.is_limit}
+                    state = is_compared(topics), subjects
+                    has_settled, previous = state in (previous, (True, set())), state
+                    has_caught_up = all(one.end_offset >= ends[key] for key, one in partitions.items())
+                    if reports >= REPORTS and has_settled and has_caught_up:
+                        return Confirmation(topics, True, [])
+    return Confirmation(topics, False, silent)
+
+
+async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:
+    """Wait until a running mirror confirms that all records of the topics are copied, and return whether it did."""
+    topics, is_confirmed, _ = await wait_for_mirror(destination, names, timeout_s)
+    return is_confirmed and len(_reported(topics)) == len(topics)

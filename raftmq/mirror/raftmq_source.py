@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 
 from raftmq.client.client import Client
@@ -12,11 +13,11 @@ from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_se
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.protobuf_wire import varint
-from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, UnknownGroup, UnknownQueueGroup
+from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
 from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import Connection
-from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
-from raftmq.mirror.source import Bounds, Commit, MirrorError, Slice, SourceGroup, SourceTopic
+from raftmq.mirror.rpc_helpers import for_each
+from raftmq.mirror.source import Bounds, Commit, MirrorError, QueuePosition, Slice, SourceGroup, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2, types_pb2
 
@@ -44,13 +45,22 @@ class RaftmqSource:
         self._connection = Connection(client)
         self._partition_count = 1
 
+    @property
+    def cluster(self) -> Connection:
+        return self._connection
+
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
         topics = [topic for topic in await self._client.admin.list_topics() if is_selected(topic.name)]
         self._partition_count = max(1, sum(len(topic.partitions) for topic in topics))
         queue_groups: dict[str, dict[str, QueueSettings]] = {}
+        policies: dict[str, list[tuple[str, bool]]] = {}
         for group in await self._client.queues.list_groups():
+            policies[group.topic] = [(group.policy, False), (group.operator_policy, True)]
             queue_groups.setdefault(group.topic, {})[group.group] = group.settings
-        return [self._describe(topic, queue_groups.get(topic.name, {})) for topic in topics]
+        return [
+            replace(self._describe(topic, queue_groups.get(topic.name, {})), policies=policies.get(topic.name, ()))
+            for topic in topics
+        ]
 
     def _describe(self, topic: TopicDescription, queue_groups: Mapping[str, QueueSettings]) -> SourceTopic:
         settings = {one.name: getattr(topic, one.name) for one in TOPIC_SETTINGS if one.name not in NOT_COPIED}
@@ -113,8 +123,12 @@ class RaftmqSource:
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
         async def describe(group: groups_pb2.GroupListing) -> SourceGroup:
             commits: dict[tuple[str, int], Commit] = {}
-            with suppress(UnknownGroup):
+            try:
                 commits = await self._connection.committed(group.group)
+            except UnknownGroup:
+                pass
+            except PermissionDenied as error:
+                return SourceGroup(group.group, False, {}, error.message, is_forbidden=True)
             mirrored = {key: commit for key, commit in commits.items() if key[0] in topics}
             return SourceGroup(group.group, group.members > 0, mirrored)
 
@@ -122,19 +136,34 @@ class RaftmqSource:
         listed = await self._connection.read(lambda node: node.groups.ListConsumerGroups, request)
         return await for_each(listed.groups, describe)
 
-    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
-        positions: dict[int, dict[str, int]] = {}
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
+        counts: dict[int, dict[str, queue_pb2.QueueCounts]] = {}
         for group in topic.queue_groups:
             with suppress(UnknownQueueGroup):
-                _, counts = await self._client.queues.describe_group(topic.name, group, timeout_ms=TIMEOUT_MS)
-                for counted in counts:
-                    positions.setdefault(counted.partition, {})[group] = counted.lowest_unfinished
-        if positions:
-            # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
-            await self.bounds(topic, [0])
-        if any(len(positions.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
+                request = queue_pb2.DescribeGroupRequest(topic=topic.name, group=group)
+                for counted in (await self._connection.read(lambda node: node.queue.DescribeGroup, request)).partitions:
+                    counts.setdefault(counted.partition, {})[group] = counted
+        # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
+        bounds = await self.bounds(topic, counts.keys()) if counts else {}
+        if any(len(counts.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
             raise NotReady(f"the source has not reported the offsets of all queue groups of topic {topic.name}")
-        return positions
+        return {
+            number: {group: _position(counted, bounds[number].end) for group, counted in groups.items()}
+            for number, groups in counts.items()
+        }
+
+
+def _position(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
+    """Convert a queue group's counts in a partition that ends at offset `end`.
+
+    A node of an earlier release does not count the later finished messages. The estimate for it is too high if there
+    are offsets without messages, such as transaction markers.
+    """
+    finished_later = counts.done_after_unfinished
+    if not counts.HasField("done_after_unfinished"):
+        backlog = counts.ready + counts.waiting + counts.leased + counts.delayed + counts.parked + counts.unseen
+        finished_later = max(0, min(counts.done, end - counts.lowest_unfinished - backlog))
+    return QueuePosition(counts.lowest_unfinished, finished_later, counts.parked)
 
 
 def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
@@ -169,11 +198,11 @@ def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchRespons
 
 
 def _encode(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:
-    """Serialize a source record for copying, and preserve its original append time if Kafka clients would see it."""
+    """Serialize a source record for copying, and preserve its original append time."""
     record.ClearField("offset_delta")
     if topic.uses_append_time:
         record.timestamp_ms = append_time_ms
-    elif not record.timestamp_ms and not record.source_append_time_ms:
+    if not record.source_append_time_ms:
         record.source_append_time_ms = append_time_ms
     encoded = record.SerializeToString()
     return b"\x0a" + varint(len(encoded)) + encoded

@@ -1,32 +1,28 @@
-"""Runs a mirror: one task copies each partition's records, and a periodic pass copies settings and consumer group
-offsets.
-"""
+"""Runs a mirror: one task copies each partition's records, and a periodic pass copies and compares everything else."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from raftmq.client.client import Client
 from raftmq.common.health.types import TopicDescription
-from raftmq.errors import (
-    AlreadyExists,
-    InvalidArgument,
-    MirrorFenced,
-    NotFound,
-    PreconditionFailed,
-    RaftmqError,
-    UnexpectedVersion,
-    UnknownQueueGroup,
-)
+from raftmq.errors import AlreadyExists, RaftmqError
+from raftmq.mirror import state_catalog
+from raftmq.mirror.definition_scope import Selection
+from raftmq.mirror.definition_sync import DefinitionSync, Snapshot
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.findings import Finding, Kind
 from raftmq.mirror.offset_sync import OffsetCopier
-from raftmq.mirror.partition_copier import PartitionCopier
+from raftmq.mirror.partition_copier import PartitionCopier, continues_source
+from raftmq.mirror.quarantine import Quarantine
 from raftmq.mirror.rpc_helpers import for_each, is_transient
-from raftmq.mirror.source import Bounds, MirrorError, Source, SourceChanged, SourceTopic, Warn
+from raftmq.mirror.seal_renewal import SealRenewer
+from raftmq.mirror.source import Bounds, MirrorError, Source, SourceChanged, SourceTopic, Warn, cluster_of
+from raftmq.mirror.topic_sync import MirroredTopic, TopicSync
 from raftmq.settings import QueueSettings
 
 
@@ -41,26 +37,14 @@ class MirrorOptions:
     """The pause between two passes over topics, settings and groups."""
     skip_deleted: bool = False
     """Whether to continue if the source deletes records before they are copied."""
+    include: Collection[str] = ()
+    """The kinds of ``state_catalog.OPTIONAL`` to copy from a raftmq source."""
 
     def selects(self, name: str) -> bool:
         patterns = (one for one in self.topics if one.startswith("__") or not name.startswith("__"))
         return any(fnmatchcase(name, one) for one in patterns) and not any(
             fnmatchcase(name, one) for one in self.exclude
         )
-
-
-@dataclass(slots=True)
-class MirroredTopic:
-    """A topic that is being copied."""
-
-    source: SourceTopic
-    topic: TopicDescription
-    copiers: list[PartitionCopier] = field(default_factory=list)
-    tasks: list[asyncio.Task[None]] = field(default_factory=list)
-    queue_groups: set[str] = field(default_factory=set)
-    """The queue groups that have been copied."""
-    deleted_before: dict[int, int] = field(default_factory=dict)
-    """The log start offsets that have been copied, by partition."""
 
 
 class Mirror:
@@ -73,14 +57,29 @@ class Mirror:
         self._options = options
         self._warn = warn
         self._offsets = OffsetCopier(source, self._destination, warn)
-        self._writable: set[str] = set()
-        """The selected topics that exist in the destination and are not mirrored, usually because of a promotion."""
+        self._sync = TopicSync(source, self._destination)
+        self._quarantine = Quarantine(warn)
+        self._definitions = (
+            DefinitionSync(source.cluster, self._destination, options.include) if source.cluster else None
+        )
+        self._seals = SealRenewer(source.cluster, self._destination, warn) if source.cluster else None
+        self._limits = state_catalog.limits(options.include, is_kafka=source.cluster is None)
+        if options.exclude or "*" not in options.topics:
+            chosen = " or ".join(options.topics) + "".join(f", but not {one}" for one in options.exclude)
+            self._limits.append(Finding(Kind.TOPICS, f"only topics that match {chosen} are copied", is_limit=True))
+        self._promoted: set[int] = set()
+        """The ids of the destination's writable topics that this mirror copied until their promotion."""
+        self._continued: dict[int, tuple[str, Mapping[int, Bounds]]] = {}
+        """For other writable topics, the identity and offsets at which the source had nothing that they lack."""
+        self._findings: list[Finding] = []
+        """What this pass has found, other than in the topics that it reports."""
         self._has_copied = False
 
     async def run(self) -> None:
         """Copy until every topic has been promoted to a writable one, and wait whenever a cluster is unreachable.
 
-        Raises MirrorError, or a RaftmqError that waiting does not cure, such as PermissionDenied.
+        A topic that fails is quarantined. If all topics are, or the failure belongs to no topic, this raises
+        MirrorError, or a RaftmqError that waiting does not cure, such as PermissionDenied.
         """
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -90,14 +89,22 @@ class Mirror:
             raise group.exceptions[0] from None
 
     async def _pass(self, tasks: asyncio.TaskGroup) -> bool:
-        """Synchronize topics, settings and consumer group offsets with the source once. Return whether the mirror is
-        finished.
+        """Synchronize everything but the records once, and return whether the mirror is finished.
 
-        The lag is reported last, so that a recent report means that the groups' positions are recent too.
+        The destination is asked first, so that a promotion ends the mirror even if the source is lost. The reports are
+        sent last, so that a recent report means that everything else was copied and compared recently too.
         """
+        self._findings = []
         try:
-            if not await self._follow_topics(tasks):
+            definitions = await self._definitions.read_destination() if self._definitions else None
+            present = await self._present_topics()
+            if self._stop_promoted(present):
                 return True
+            sources = {topic.name: topic for topic in await self._source.topics(self._options.selects)}
+            present = await self._follow_topics(sources, present, definitions, tasks)
+            if self._definitions and definitions:
+                await self._copy_definitions(self._definitions, definitions, sources, present)
+            await self._copy_settings()
             ends = {
                 (name, number): copier.position
                 for name, mirrored in self.topics.items()
@@ -105,50 +112,79 @@ class Mirror:
                 if copier.position is not None
             }
             await self._offsets.copy(ends, {name: one.topic.topic_id for name, one in self.topics.items()})
-            await for_each(self.topics.values(), self._report)
+            await self._report()
         except RaftmqError as error:
             if not is_transient(error):
                 raise
             self._warn(f"copying settings and group positions is interrupted, retrying: {error.message}")
         return False
 
+    async def _isolated(self, name: str, work: Awaitable[object]) -> None:
+        """Run a step for one topic. A lasting failure quarantines the topic."""
+        try:
+            await work
+        except (MirrorError, RaftmqError) as error:
+            if isinstance(error, RaftmqError) and is_transient(error):
+                self._warn(f"copying topic {name} is interrupted, retrying: {error.message}")
+            else:
+                self._quarantine.add(name, error)
+                self._stop(name)
+
+    def _note(self, finding: Finding) -> None:
+        self._findings.append(finding)
+        self._warn(finding.text)
+
     # -- topics ------------------------------------------------------------------------------------------------------
-
-    async def _follow_topics(self, tasks: asyncio.TaskGroup) -> bool:
-        """Create and alter mirrored topics to match the source, and start or stop copying them. Return False if no
-        topic is left to copy.
-
-        The destination is asked first, so that a promotion ends the mirror even if the source is lost.
-        """
-        present = await self._present_topics()
-        promoted = [name for name in self.topics if name in present and not present[name].mirror_source]
-        for name in promoted:
-            self._stop(name)
-            self._writable.add(name)
-        if promoted and not self.topics:
-            return False
-        sources = {topic.name: topic for topic in await self._source.topics(self._options.selects)}
-        for name in self.topics.keys() - sources.keys():
-            self._warn(f"topic {name} no longer exists in the source, but its copy is kept")
-            self._stop(name)
-        if missing := [topic for name, topic in sources.items() if name not in present]:
-            await for_each(missing, self._create)
-            present = await self._present_topics()
-        for name in sorted(sources.keys() & present.keys()):
-            self._follow(sources[name], present[name], tasks)
-        if not (self._has_copied or missing):
-            raise self._nothing_to_copy()
-        await for_each(self.topics.values(), self._copy_settings)
-        return True
 
     async def _present_topics(self) -> dict[str, TopicDescription]:
         return {topic.name: topic for topic in await self._destination.client.admin.list_topics()}
 
-    def _nothing_to_copy(self) -> MirrorError:
-        if self._writable:
+    def _stop_promoted(self, present: Mapping[str, TopicDescription]) -> bool:
+        """Stop copying the topics that have become writable, and return whether they were the last copies."""
+        copies = {name for name in present if name in self.topics or name in self._quarantine}
+        promoted = {name for name in copies if not present[name].mirror_source}
+        for name in promoted & self.topics.keys():
+            self._promoted.add(self.topics[name].topic.topic_id)
+            self._stop(name)
+        return self._has_copied and bool(promoted) and promoted == copies and not self.topics
+
+    async def _follow_topics(
+        self,
+        sources: Mapping[str, SourceTopic],
+        present: dict[str, TopicDescription],
+        definitions: Snapshot | None,
+        tasks: asyncio.TaskGroup,
+    ) -> dict[str, TopicDescription]:
+        """Create the missing topics, start or stop copying topics, and return those of the destination."""
+        for name in self.topics.keys() - sources.keys():
+            self._warn(f"topic {name} no longer exists in the source, but its copy is kept")
+            self._stop(name)
+        writable = {name for name in sources if name in present and not present[name].mirror_source}
+        expected = sources.keys() - writable
+        self._quarantine.keep_only(expected)
+        due = [topic for name, topic in sorted(sources.items()) if name in expected]
+        due = [topic for topic in due if not self._quarantine.is_resting(topic.name)]
+        if missing := [topic for topic in due if topic.name not in present]:
+            await for_each(missing, lambda topic: self._isolated(topic.name, self._create(topic, definitions)))
+            present = await self._present_topics()
+        for topic in due:
+            if topic.name in present and present[topic.name].mirror_source:
+                await self._isolated(topic.name, self._follow(topic, present[topic.name], tasks))
+            elif topic.name not in self._quarantine:
+                self._findings.append(Finding(Kind.TOPICS, f"topic {topic.name} has no copy yet", topic.name))
+        if expected and all(map(self._quarantine.is_resting, expected)):
+            raise self._quarantine.failure(min(expected))
+        if not (self._has_copied or expected):
+            raise self._nothing_to_copy(writable)
+        await for_each(sorted(writable), lambda name: self._compare_writable(sources[name], present[name]))
+        self._note_orphans(sources, present)
+        return present
+
+    def _nothing_to_copy(self, writable: Collection[str]) -> MirrorError:
+        if writable:
             return MirrorError(
                 "there is nothing to copy, because the selected topics already exist in this cluster as writable "
-                f"topics: {', '.join(sorted(self._writable))}",
+                f"topics: {', '.join(sorted(writable))}",
                 "a mirror creates its topics itself, and a promoted topic cannot be mirrored again",
             )
         return MirrorError(
@@ -156,23 +192,26 @@ class Mirror:
             "a secured source lists only the topics that the mirror's user may describe",
         )
 
-    async def _create(self, source: SourceTopic) -> None:
+    async def _create(self, source: SourceTopic, definitions: Snapshot | None) -> None:
+        if source.failure is not None:
+            raise source.failure
+        if self._definitions and definitions:
+            await self._definitions.create_virtual_host(source.name, definitions)
         with suppress(AlreadyExists):  # a second mirror has created it, or the list of topics was stale
             await self._destination.create(source, self._options.replication_factor)
 
-    def _follow(self, source: SourceTopic, topic: TopicDescription, tasks: asyncio.TaskGroup) -> None:
+    async def _follow(self, source: SourceTopic, topic: TopicDescription, tasks: asyncio.TaskGroup) -> None:
         """Check that `topic` is a mirror of `source`, and start copying any partition that is not being copied."""
-        if not topic.mirror_source:
-            if topic.name not in self._writable:
-                self._warn(f"topic {topic.name} is skipped, because it exists in this cluster and is not mirrored")
-                self._writable.add(topic.name)
-            return
+        if source.failure is not None:
+            raise source.failure
         if topic.mirror_source != source.identity:
             raise SourceChanged(
                 topic.name,
                 f"the source of topic {topic.name} was recreated, or is another cluster: it was copied from "
                 f"{topic.mirror_source}, but the source is {source.identity}",
             )
+        if self._quarantine.is_resting(topic.name):
+            return  # a copier has failed during this pass
         self._has_copied = True
         if topic.name in self.topics and self.topics[topic.name].topic.topic_id != topic.topic_id:
             self._stop(topic.name)  # an operator has deleted the copy, so it starts over
@@ -183,91 +222,93 @@ class Mirror:
         for number in range(len(mirrored.copiers), min(source.partitions, len(topic.partitions))):
             copier = PartitionCopier(
                 self._source, self._destination, source, topic, number, self._warn,
-                skip_deleted=self._options.skip_deleted,
+                skip_deleted=self._options.skip_deleted, seals=self._seals,
             )  # fmt: skip
             mirrored.copiers.append(copier)
-            mirrored.tasks.append(tasks.create_task(copier.run(), name=f"mirror-{topic.name}-{number}"))
+            mirrored.tasks.append(
+                tasks.create_task(self._copy(topic.name, copier), name=f"mirror-{topic.name}-{number}")
+            )
+
+    async def _copy(self, name: str, copier: PartitionCopier) -> None:
+        await self._isolated(name, copier.run())
 
     def _stop(self, name: str) -> None:
-        for task in self.topics.pop(name).tasks:
-            task.cancel()
+        if mirrored := self.topics.pop(name, None):
+            for task in mirrored.tasks:
+                task.cancel()
 
-    # -- settings and queue groups -----------------------------------------------------------------------------------
-
-    async def _copy_settings(self, mirrored: MirroredTopic) -> None:
-        name, wanted, queues = mirrored.topic.name, mirrored.source.queue_groups, self._destination.client.queues
-        try:
-            await self._destination.alter(mirrored.topic, mirrored.source)
-        except UnexpectedVersion:
-            return  # the next pass sees the change
-        except (InvalidArgument, PreconditionFailed) as error:
-            self._warn(f"the settings or partitions of topic {name} cannot be copied: {error.message}")
-        for group in sorted(mirrored.queue_groups - wanted.keys()):
-            with suppress(UnknownQueueGroup):
-                await queues.delete_group(name, group)
-            mirrored.queue_groups.remove(group)
-        present = {one.group: one.settings for one in await queues.list_groups(name)} if wanted else {}
-        for group, settings in wanted.items():
-            # A group that began at the end of the copy would lose messages if the source failed before the next report.
-            await self._set_queue_group(name, group, replace(settings, start="earliest"), present.get(group))
-            mirrored.queue_groups.add(group)
-
-    async def _set_queue_group(
-        self, topic: str, group: str, settings: QueueSettings, present: QueueSettings | None
-    ) -> None:
-        """Create or alter a work queue (queue group) in the destination cluster. If its dead-letter topic or exchange
-        does not exist there, the queue is set to keep its dead letters itself.
-        """
-        if settings == present:
+    async def _compare_writable(self, source: SourceTopic, topic: TopicDescription) -> None:
+        """Report a source topic that is skipped, unless its writable namesake here is a copy that was promoted."""
+        if topic.topic_id in self._promoted:
             return
-        queues = self._destination.client.queues
-        try:
-            await queues.set_group(topic, group, settings)
-        except (NotFound, InvalidArgument) as error:
-            if not settings.has_dead_letters:
-                raise
-            self._warn(f"queue group {group} of topic {topic} has no dead-letter target here: {error.message}")
-            parking = replace(
-                settings,
-                dead_letter_topic="",
-                dead_letter_exchange="",
-                dead_letter_routing_key="",
-                dead_letter_remove=False,
-            )
-            if parking != present:
-                await queues.set_group(topic, group, parking)
+        with suppress(MirrorError, RaftmqError, TimeoutError):
+            bounds = await self._source.bounds(source, range(source.partitions))
+            is_known = self._continued.get(topic.topic_id) == (source.identity, bounds)
+            if is_known or await continues_source(self._source, self._destination, source, topic, bounds):
+                self._continued[topic.topic_id] = source.identity, bounds
+                return
+        text = (
+            f"topic {topic.name} is skipped, because this cluster has a writable topic of that name without the "
+            "source's last records: if nobody needs that, delete it to get a copy; otherwise use --exclude"
+        )
+        self._note(Finding(Kind.TOPICS, text, topic.name))
 
-    # -- reports -----------------------------------------------------------------------------------------------------
+    def _note_orphans(self, sources: Mapping[str, SourceTopic], present: Mapping[str, TopicDescription]) -> None:
+        """Report the copies of topics that were deleted in the source."""
+        clusters = {cluster_of(topic.identity) for topic in sources.values()}
+        for name, topic in present.items():
+            if name not in sources and self._options.selects(name) and cluster_of(topic.mirror_source) in clusters:
+                text = f"topic {name} no longer exists in the source: delete its copy with 'raftmq topic delete {name}'"
+                self._note(Finding(Kind.TOPICS, text, name))
 
-    async def _report(self, mirrored: MirroredTopic) -> None:
-        if len(mirrored.copiers) < mirrored.source.partitions:
-            return  # a report would let a promotion conclude that everything is copied
-        numbers: Collection[int] = range(len(mirrored.copiers))
-        positions = await self._source.queue_positions(mirrored.source)
-        bounds = await self._source.bounds(mirrored.source, numbers)
+    # -- definitions, settings and reports ---------------------------------------------------------------------------
 
-        async def report(number: int) -> None:
-            with suppress(MirrorFenced):
-                await self._report_partition(mirrored, number, bounds[number], positions.get(number, {}))
-
-        await for_each(numbers, report)
-
-    async def _report_partition(
-        self, mirrored: MirroredTopic, number: int, bounds: Bounds, positions: Mapping[str, int]
+    async def _copy_definitions(
+        self,
+        sync: DefinitionSync,
+        definitions: Snapshot,
+        sources: Mapping[str, SourceTopic],
+        present: Mapping[str, TopicDescription],
     ) -> None:
-        """Report a source partition's end offset, and the first unacknowledged offset of each of its queues, to the
-        destination cluster. Then delete the copied records that the source has deleted.
-
-        A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
-        trimmed past the first of them.
+        """Copy the definitions if any topic proves that the source is the cluster that was copied so far. A new, empty
+        cluster at its address must not empty the standby.
         """
-        copier, topic = mirrored.copiers[number], mirrored.topic
-        copier.source_end = bounds.end
-        known = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
-        with suppress(UnknownQueueGroup):  # the partition's leader does not know a new group yet
-            await self._destination.report(topic, number, bounds.end, known, self._offsets.failed_groups[topic.name])
-            start = min(bounds.start, copier.position or 0, *positions.values())
-            if start > mirrored.deleted_before.get(number, 0):
-                with suppress(PreconditionFailed):  # a queue group that exists only here still needs the records
-                    await self._destination.client.admin.delete_records(topic.name, {number: start})
-                    mirrored.deleted_before[number] = start
+        copies = {
+            name: one
+            for name, one in sources.items()
+            if name in present and present[name].mirror_source == one.identity
+        }
+        if copies:
+            writable = {name for name, topic in present.items() if not topic.mirror_source}
+            for finding in await sync.copy(definitions, Selection(copies, "*" in self._options.topics, writable)):
+                self._note(finding)
+
+    async def _copy_settings(self) -> None:
+        groups: dict[str, dict[str, QueueSettings]] = {}
+        for group in await self._destination.client.queues.list_groups():
+            groups.setdefault(group.topic, {})[group.group] = group.settings
+
+        async def copy(mirrored: MirroredTopic) -> None:
+            name = mirrored.topic.name
+            await self._isolated(name, self._sync.copy_settings(mirrored, groups.get(name, {})))
+            for finding in mirrored.findings or ():
+                if finding not in mirrored.source.findings:  # the source warns about its own
+                    self._warn(finding.text)
+
+        await for_each(list(self.topics.values()), copy)
+
+    async def _report(self) -> None:
+        """Report each topic that is being copied. All reports have the findings about the topics that get none."""
+        for name, mirrored in self.topics.items():
+            if mirrored.findings is not None and all(copier.is_working for copier in mirrored.copiers):
+                self._quarantine.release(name)
+        shared = [*self._limits, *self._findings, *self._quarantine.findings()]
+        shared += [one for topic in self.topics.values() for one in topic.findings or () if one.kind == Kind.TOPICS]
+
+        async def report(mirrored: MirroredTopic) -> None:
+            name = mirrored.topic.name
+            if self.topics.get(name) is mirrored and name not in self._quarantine:
+                findings = [*shared, *self._offsets.findings.get(name, ())]
+                await self._sync.report(mirrored, self._offsets.failed_groups[name], findings)
+
+        await for_each(list(self.topics.values()), lambda one: self._isolated(one.topic.name, report(one)))

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftmq.common.settings_schema import Value
+from raftmq.mirror.findings import Finding
 from raftmq.settings import QueueSettings
+
+if TYPE_CHECKING:
+    from raftmq.mirror.connection import Connection
 
 Partition = tuple[str, int]
 """A topic name and a partition number."""
@@ -30,7 +34,7 @@ class SourceChanged(MirrorError):
         super().__init__(
             message,
             f"keep the copy with 'raftmq mirror promote {topic} --force', or delete it with 'raftmq topic delete "
-            f"{topic}' to copy the topic again; --exclude {topic} continues with the other topics",
+            f"{topic}' to copy the topic again",
         )
 
 
@@ -47,6 +51,12 @@ class SourceTopic:
     """The id in a raftmq source."""
     uses_append_time: bool = False
     """Whether the topic has Kafka's LogAppendTime. The mirrored topic does not, so that it keeps the source's times."""
+    policies: Collection[tuple[str, bool]] = ()
+    """The names of the policies that apply to it, and whether each is an operator policy."""
+    findings: Collection[Finding] = ()
+    """The settings that the source has, and the copy cannot have."""
+    failure: MirrorError | None = None
+    """Why the topic cannot be read. If this is set, only the name means anything."""
 
     @property
     def is_compacted(self) -> bool:
@@ -56,6 +66,11 @@ class SourceTopic:
     def deletes_acknowledged(self) -> bool:
         """Whether the source deletes messages as soon as they are acknowledged, perhaps before a mirror reads them."""
         return any(group.retention != "log" for group in self.queue_groups.values())
+
+
+def cluster_of(identity: str) -> str:
+    """Return the part of a ``SourceTopic.identity`` that names the cluster."""
+    return identity.partition(", topic id ")[0]
 
 
 class Bounds(NamedTuple):
@@ -97,10 +112,28 @@ class SourceGroup(NamedTuple):
     name: str
     has_members: bool
     commits: Mapping[Partition, Commit]
+    error: str = ""
+    """Why some or all of the group's offsets cannot be read."""
+    is_forbidden: bool = False
+    """Whether that is because of an ACL, with which an operator chooses the groups to copy."""
+
+
+class QueuePosition(NamedTuple):
+    """How far a queue group has come in one partition."""
+
+    offset: int
+    """The offset of the first unfinished message."""
+    finished_later: int = 0
+    """The number of finished messages after it, or an upper bound."""
+    dead_letters: int = 0
 
 
 class Source(Protocol):
     """A cluster to copy from. Methods raise a retriable RaftmqError while it is unreachable."""
+
+    @property
+    def cluster(self) -> Connection | None:
+        """The connection through which a raftmq source's definitions are read. Kafka has none."""
 
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]: ...
 
@@ -119,7 +152,5 @@ class Source(Protocol):
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]: ...
 
-    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
-        """Return the offset of the first unacknowledged message in each work queue (queue group), by partition and
-        queue group name.
-        """
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
+        """Return the position of each queue group, by partition and name."""

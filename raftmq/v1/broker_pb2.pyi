@@ -1453,7 +1453,9 @@ class GetServerInfoResponse(_message.Message):
       the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest;
-      AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`.
+      AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`;
+      VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
+      `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

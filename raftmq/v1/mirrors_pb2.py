@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17raftmq/v1/mirrors.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/types.proto\"\xc9\x01\n\x15\x41ppendMirroredRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x62\x61se_offset\x18\x04 \x01(\x04\x12\x12\n\nend_offset\x18\x05 \x01(\x04\x12%\n\x05\x62\x61tch\x18\x06 \x01(\x0b\x32\x16.raftmq.v1.RecordBatch\x12\x19\n\x11source_end_offset\x18\x07 \x01(\x04\x42\x0c\n\n_partition\"C\n\x16\x41ppendMirroredResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\xc1\x01\n\x13ReportSourceRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x19\n\x11source_end_offset\x18\x04 \x01(\x04\x12\x31\n\x0fqueue_positions\x18\x05 \x03(\x0b\x32\x18.raftmq.v1.QueuePosition\x12\x15\n\rfailed_groups\x18\x06 \x01(\rB\x0c\n\n_partition\".\n\rQueuePosition\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"A\n\x14ReportSourceResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\":\n\x15\x44\x65scribeMirrorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x03(\r\"\xcc\x01\n\x11MirroredPartition\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x12\n\nend_offset\x18\x02 \x01(\x04\x12\x19\n\x11source_end_offset\x18\x03 \x01(\x04\x12-\n\nreport_age\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x66\x65nced\x18\x05 \x01(\x08\x12\x1f\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x10.raftmq.v1.Error\x12\x15\n\rfailed_groups\x18\x07 \x01(\r\"\x9e\x01\n\x16\x44\x65scribeMirrorResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x15\n\rmirror_source\x18\x02 \x01(\t\x12\x10\n\x08topic_id\x18\x03 \x01(\x04\x12\x30\n\npartitions\x18\x04 \x03(\x0b\x32\x1c.raftmq.v1.MirroredPartition\"[\n\x12\x46\x65nceMirrorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_partition\"@\n\x13\x46\x65nceMirrorResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"6\n\x13PromoteTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\"A\n\x14PromoteTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader2\xa7\x03\n\x07Mirrors\x12U\n\x0e\x41ppendMirrored\x12 .raftmq.v1.AppendMirroredRequest\x1a!.raftmq.v1.AppendMirroredResponse\x12O\n\x0cReportSource\x12\x1e.raftmq.v1.ReportSourceRequest\x1a\x1f.raftmq.v1.ReportSourceResponse\x12U\n\x0e\x44\x65scribeMirror\x12 .raftmq.v1.DescribeMirrorRequest\x1a!.raftmq.v1.DescribeMirrorResponse\x12L\n\x0b\x46\x65nceMirror\x12\x1d.raftmq.v1.FenceMirrorRequest\x1a\x1e.raftmq.v1.FenceMirrorResponse\x12O\n\x0cPromoteTopic\x12\x1e.raftmq.v1.PromoteTopicRequest\x1a\x1f.raftmq.v1.PromoteTopicResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17raftmq/v1/mirrors.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/types.proto\"\xc9\x01\n\x15\x41ppendMirroredRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x62\x61se_offset\x18\x04 \x01(\x04\x12\x12\n\nend_offset\x18\x05 \x01(\x04\x12%\n\x05\x62\x61tch\x18\x06 \x01(\x0b\x32\x16.raftmq.v1.RecordBatch\x12\x19\n\x11source_end_offset\x18\x07 \x01(\x04\x42\x0c\n\n_partition\"C\n\x16\x41ppendMirroredResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"\xec\x01\n\x13ReportSourceRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x19\n\x11source_end_offset\x18\x04 \x01(\x04\x12\x31\n\x0fqueue_positions\x18\x05 \x03(\x0b\x32\x18.raftmq.v1.QueuePosition\x12\x15\n\rfailed_groups\x18\x06 \x01(\r\x12)\n\ncomparison\x18\x07 \x01(\x0b\x32\x15.raftmq.v1.ComparisonB\x0c\n\n_partition\"2\n\nComparison\x12$\n\x08\x66indings\x18\x01 \x03(\x0b\x32\x12.raftmq.v1.Finding\"U\n\x07\x46inding\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\r\n\x05topic\x18\x03 \x01(\t\x12\r\n\x05group\x18\x04 \x01(\t\x12\x10\n\x08is_limit\x18\x05 \x01(\x08\".\n\rQueuePosition\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"A\n\x14ReportSourceResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\":\n\x15\x44\x65scribeMirrorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x03(\r\"\xf7\x01\n\x11MirroredPartition\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x12\n\nend_offset\x18\x02 \x01(\x04\x12\x19\n\x11source_end_offset\x18\x03 \x01(\x04\x12-\n\nreport_age\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x66\x65nced\x18\x05 \x01(\x08\x12\x1f\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x10.raftmq.v1.Error\x12\x15\n\rfailed_groups\x18\x07 \x01(\r\x12)\n\ncomparison\x18\x08 \x01(\x0b\x32\x15.raftmq.v1.Comparison\"\x9e\x01\n\x16\x44\x65scribeMirrorResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x15\n\rmirror_source\x18\x02 \x01(\t\x12\x10\n\x08topic_id\x18\x03 \x01(\x04\x12\x30\n\npartitions\x18\x04 \x03(\x0b\x32\x1c.raftmq.v1.MirroredPartition\"[\n\x12\x46\x65nceMirrorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_partition\"@\n\x13\x46\x65nceMirrorResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"6\n\x13PromoteTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x04\"A\n\x14PromoteTopicResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\"3\n\x04Seal\x12\x0e\n\x06record\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\x0c\"G\n\x12VerifySealsRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\"\n\x07records\x18\x02 \x03(\x0b\x32\x11.raftmq.v1.Record\"`\n\x13VerifySealsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1e\n\x05seals\x18\x02 \x03(\x0b\x32\x0f.raftmq.v1.Seal\"X\n\x12SignRecordsRequest\x12\"\n\x07records\x18\x01 \x03(\x0b\x32\x11.raftmq.v1.Record\x12\x1e\n\x05seals\x18\x02 \x03(\x0b\x32\x0f.raftmq.v1.Seal\"`\n\x13SignRecordsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1e\n\x05seals\x18\x02 \x03(\x0b\x32\x0f.raftmq.v1.Seal2\xc3\x04\n\x07Mirrors\x12U\n\x0e\x41ppendMirrored\x12 .raftmq.v1.AppendMirroredRequest\x1a!.raftmq.v1.AppendMirroredResponse\x12O\n\x0cReportSource\x12\x1e.raftmq.v1.ReportSourceRequest\x1a\x1f.raftmq.v1.ReportSourceResponse\x12U\n\x0e\x44\x65scribeMirror\x12 .raftmq.v1.DescribeMirrorRequest\x1a!.raftmq.v1.DescribeMirrorResponse\x12L\n\x0b\x46\x65nceMirror\x12\x1d.raftmq.v1.FenceMirrorRequest\x1a\x1e.raftmq.v1.FenceMirrorResponse\x12O\n\x0cPromoteTopic\x12\x1e.raftmq.v1.PromoteTopicRequest\x1a\x1f.raftmq.v1.PromoteTopicResponse\x12L\n\x0bVerifySeals\x12\x1d.raftmq.v1.VerifySealsRequest\x1a\x1e.raftmq.v1.VerifySealsResponse\x12L\n\x0bSignRecords\x12\x1d.raftmq.v1.SignRecordsRequest\x1a\x1e.raftmq.v1.SignRecordsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,25 +38,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_APPENDMIRROREDRESPONSE']._serialized_start=297
   _globals['_APPENDMIRROREDRESPONSE']._serialized_end=364
   _globals['_REPORTSOURCEREQUEST']._serialized_start=367
-  _globals['_REPORTSOURCEREQUEST']._serialized_end=560
-  _globals['_QUEUEPOSITION']._serialized_start=562
-  _globals['_QUEUEPOSITION']._serialized_end=608
-  _globals['_REPORTSOURCERESPONSE']._serialized_start=610
-  _globals['_REPORTSOURCERESPONSE']._serialized_end=675
-  _globals['_DESCRIBEMIRRORREQUEST']._serialized_start=677
-  _globals['_DESCRIBEMIRRORREQUEST']._serialized_end=735
-  _globals['_MIRROREDPARTITION']._serialized_start=738
-  _globals['_MIRROREDPARTITION']._serialized_end=942
-  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_start=945
-  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_end=1103
-  _globals['_FENCEMIRRORREQUEST']._serialized_start=1105
-  _globals['_FENCEMIRRORREQUEST']._serialized_end=1196
-  _globals['_FENCEMIRRORRESPONSE']._serialized_start=1198
-  _globals['_FENCEMIRRORRESPONSE']._serialized_end=1262
-  _globals['_PROMOTETOPICREQUEST']._serialized_start=1264
-  _globals['_PROMOTETOPICREQUEST']._serialized_end=1318
-  _globals['_PROMOTETOPICRESPONSE']._serialized_start=1320
-  _globals['_PROMOTETOPICRESPONSE']._serialized_end=1385
-  _globals['_MIRRORS']._serialized_start=1388
-  _globals['_MIRRORS']._serialized_end=1811
+  _globals['_REPORTSOURCEREQUEST']._serialized_end=603
+  _globals['_COMPARISON']._serialized_start=605
+  _globals['_COMPARISON']._serialized_end=655
+  _globals['_FINDING']._serialized_start=657
+  _globals['_FINDING']._serialized_end=742
+  _globals['_QUEUEPOSITION']._serialized_start=744
+  _globals['_QUEUEPOSITION']._serialized_end=790
+  _globals['_REPORTSOURCERESPONSE']._serialized_start=792
+  _globals['_REPORTSOURCERESPONSE']._serialized_end=857
+  _globals['_DESCRIBEMIRRORREQUEST']._serialized_start=859
+  _globals['_DESCRIBEMIRRORREQUEST']._serialized_end=917
+  _globals['_MIRROREDPARTITION']._serialized_start=920
+  _globals['_MIRROREDPARTITION']._serialized_end=1167
+  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_start=1170
+  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_end=1328
+  _globals['_FENCEMIRRORREQUEST']._serialized_start=1330
+  _globals['_FENCEMIRRORREQUEST']._serialized_end=1421
+  _globals['_FENCEMIRRORRESPONSE']._serialized_start=1423
+  _globals['_FENCEMIRRORRESPONSE']._serialized_end=1487
+  _globals['_PROMOTETOPICREQUEST']._serialized_start=1489
+  _globals['_PROMOTETOPICREQUEST']._serialized_end=1543
+  _globals['_PROMOTETOPICRESPONSE']._serialized_start=1545
+  _globals['_PROMOTETOPICRESPONSE']._serialized_end=1610
+  _globals['_SEAL']._serialized_start=1612
+  _globals['_SEAL']._serialized_end=1663
+  _globals['_VERIFYSEALSREQUEST']._serialized_start=1665
+  _globals['_VERIFYSEALSREQUEST']._serialized_end=1736
+  _globals['_VERIFYSEALSRESPONSE']._serialized_start=1738
+  _globals['_VERIFYSEALSRESPONSE']._serialized_end=1834
+  _globals['_SIGNRECORDSREQUEST']._serialized_start=1836
+  _globals['_SIGNRECORDSREQUEST']._serialized_end=1924
+  _globals['_SIGNRECORDSRESPONSE']._serialized_start=1926
+  _globals['_SIGNRECORDSRESPONSE']._serialized_end=2022
+  _globals['_MIRRORS']._serialized_start=2025
+  _globals['_MIRRORS']._serialized_end=2604
 # @@protoc_insertion_point(module_scope)

@@ -102,6 +102,7 @@ class ReportSourceRequest(_message.Message):
     SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
     QUEUE_POSITIONS_FIELD_NUMBER: _builtins.int
     FAILED_GROUPS_FIELD_NUMBER: _builtins.int
+    COMPARISON_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.int
     """As in AppendMirroredRequest."""
@@ -117,6 +118,10 @@ class ReportSourceRequest(_message.Message):
         comes first, unless it has already started there or the position has left the log.
         """
 
+    @_builtins.property
+    def comparison(self) -> Global___Comparison:
+        """What the mirror found when it compared both clusters. It is sent for partition 0."""
+
     def __init__(
         self,
         *,
@@ -126,16 +131,83 @@ class ReportSourceRequest(_message.Message):
         source_end_offset: _builtins.int = ...,
         queue_positions: _abc.Iterable[Global___QueuePosition] | None = ...,
         failed_groups: _builtins.int = ...,
+        comparison: Global___Comparison | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "comparison", b"comparison", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "failed_groups", b"failed_groups", "partition", b"partition", "queue_positions", b"queue_positions", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "comparison", b"comparison", "failed_groups", b"failed_groups", "partition", b"partition", "queue_positions", b"queue_positions", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
 
 Global___ReportSourceRequest: _TypeAlias = ReportSourceRequest  # noqa: Y015
+
+@_typing.final
+class Comparison(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """At most 200. The list is empty if nothing differs."""
+
+    def __init__(
+        self,
+        *,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Comparison: _TypeAlias = Comparison  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """A difference between a copy and its source, or something that the mirror does not copy. Each text
+    field has at most 600 characters.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    IS_LIMIT_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """What it is about, such as "bindings", in 1 to 32 lowercase letters and hyphens."""
+    text: _builtins.str
+    """A description for users. DescribeMirror replaces it unless the caller may describe the cluster,
+    or both `topic` and `group`.
+    """
+    topic: _builtins.str
+    """The only topic that is affected, or empty if all may be. It can differ from the reported topic,
+    because a topic that cannot be copied gets no reports of its own.
+    """
+    group: _builtins.str
+    """The consumer group or queue group that the text names, if any."""
+    is_limit: _builtins.bool
+    """The mirror leaves this out by design or by the operator's choice, so it prevents no promotion."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        text: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        is_limit: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "is_limit", b"is_limit", "kind", b"kind", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class QueuePosition(_message.Message):
@@ -216,6 +288,7 @@ class MirroredPartition(_message.Message):
     FENCED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     FAILED_GROUPS_FIELD_NUMBER: _builtins.int
+    COMPARISON_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     end_offset: _builtins.int
     """Everything before this offset has been copied."""
@@ -233,6 +306,10 @@ class MirroredPartition(_message.Message):
     def error(self) -> _types_pb2.Error:
         """Set instead of the other fields if the partition's leader did not respond."""
 
+    @_builtins.property
+    def comparison(self) -> Global___Comparison:
+        """From the same request. It is unset if that had none, and in nodes of earlier releases."""
+
     def __init__(
         self,
         *,
@@ -243,10 +320,11 @@ class MirroredPartition(_message.Message):
         fenced: _builtins.bool = ...,
         error: _types_pb2.Error | None = ...,
         failed_groups: _builtins.int = ...,
+        comparison: Global___Comparison | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "report_age", b"report_age"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "error", b"error", "report_age", b"report_age"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "failed_groups", b"failed_groups", "fenced", b"fenced", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "end_offset", b"end_offset", "error", b"error", "failed_groups", b"failed_groups", "fenced", b"fenced", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -376,3 +454,137 @@ class PromoteTopicResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PromoteTopicResponse: _TypeAlias = PromoteTopicResponse  # noqa: Y015
+
+@_typing.final
+class Seal(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORD_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    record: _builtins.int
+    """The index of a record in the request."""
+    name: _builtins.str
+    """The name of the header."""
+    value: _builtins.bytes
+    """The value of the header. Only SignRecords returns it."""
+    def __init__(
+        self,
+        *,
+        record: _builtins.int = ...,
+        name: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "record", b"record", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Seal: _TypeAlias = Seal  # noqa: Y015
+
+@_typing.final
+class VerifySealsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    """The topic that the records were read from."""
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Record]:
+        """At most 20,000."""
+
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        records: _abc.Iterable[_types_pb2.Record] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifySealsRequest: _TypeAlias = VerifySealsRequest  # noqa: Y015
+
+@_typing.final
+class VerifySealsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    SEALS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def seals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seal]:
+        """The valid seals."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        seals: _abc.Iterable[Global___Seal] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "seals", b"seals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifySealsResponse: _TypeAlias = VerifySealsResponse  # noqa: Y015
+
+@_typing.final
+class SignRecordsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    SEALS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Record]:
+        """At most 20,000."""
+
+    @_builtins.property
+    def seals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seal]:
+        """The seals to make."""
+
+    def __init__(
+        self,
+        *,
+        records: _abc.Iterable[_types_pb2.Record] | None = ...,
+        seals: _abc.Iterable[Global___Seal] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "seals", b"seals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignRecordsRequest: _TypeAlias = SignRecordsRequest  # noqa: Y015
+
+@_typing.final
+class SignRecordsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    SEALS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def seals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seal]:
+        """The list is empty if the cluster has no secret, and so needs no seals."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        seals: _abc.Iterable[Global___Seal] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "seals", b"seals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignRecordsResponse: _TypeAlias = SignRecordsResponse  # noqa: Y015

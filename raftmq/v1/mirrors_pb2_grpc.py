@@ -62,6 +62,16 @@ class MirrorsStub:
                 request_serializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.FromString,
                 _registered_method=True)
+        self.VerifySeals = channel.unary_unary(
+                '/raftmq.v1.Mirrors/VerifySeals',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.VerifySealsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.VerifySealsResponse.FromString,
+                _registered_method=True)
+        self.SignRecords = channel.unary_unary(
+                '/raftmq.v1.Mirrors/SignRecords',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.SignRecordsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.SignRecordsResponse.FromString,
+                _registered_method=True)
 
 
 class MirrorsServicer:
@@ -108,6 +118,22 @@ class MirrorsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def VerifySeals(self, request, context):
+        """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
+        record's sender or a dead letter's origin. A mirror calls this in its source.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SignRecords(self, request, context):
+        """Makes this cluster's seals for copied records. It needs WRITE on the cluster, because the caller
+        could have any sender vouched for.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MirrorsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -135,6 +161,16 @@ def add_MirrorsServicer_to_server(servicer, server):
                     servicer.PromoteTopic,
                     request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.SerializeToString,
+            ),
+            'VerifySeals': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifySeals,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.VerifySealsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.VerifySealsResponse.SerializeToString,
+            ),
+            'SignRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignRecords,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.SignRecordsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.SignRecordsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -275,6 +311,60 @@ class Mirrors:
             '/raftmq.v1.Mirrors/PromoteTopic',
             raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.SerializeToString,
             raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def VerifySeals(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/VerifySeals',
+            raftmq_dot_v1_dot_mirrors__pb2.VerifySealsRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.VerifySealsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/SignRecords',
+            raftmq_dot_v1_dot_mirrors__pb2.SignRecordsRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.SignRecordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,14 @@ class MirrorsStub:
     some partitions may be fenced already, and it must be repeated. It succeeds without any effect
     for a topic that is not mirrored.
     """
+    VerifySeals: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]
+    """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
+    record's sender or a dead letter's origin. A mirror calls this in its source.
+    """
+    SignRecords: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.SignRecordsRequest, _mirrors_pb2.SignRecordsResponse]
+    """Makes this cluster's seals for copied records. It needs WRITE on the cluster, because the caller
+    could have any sender vouched for.
+    """
 
 @_typing.type_check_only
 class MirrorsAsyncStub(MirrorsStub):
@@ -74,6 +82,14 @@ class MirrorsAsyncStub(MirrorsStub):
     """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
     some partitions may be fenced already, and it must be repeated. It succeeds without any effect
     for a topic that is not mirrored.
+    """
+    VerifySeals: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]  # type: ignore[assignment]
+    """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
+    record's sender or a dead letter's origin. A mirror calls this in its source.
+    """
+    SignRecords: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.SignRecordsRequest, _mirrors_pb2.SignRecordsResponse]  # type: ignore[assignment]
+    """Makes this cluster's seals for copied records. It needs WRITE on the cluster, because the caller
+    could have any sender vouched for.
     """
 
 class MirrorsServicer(metaclass=_abc_1.ABCMeta):
@@ -125,6 +141,26 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
         some partitions may be fenced already, and it must be repeated. It succeeds without any effect
         for a topic that is not mirrored.
+        """
+
+    @_abc_1.abstractmethod
+    def VerifySeals(
+        self,
+        request: _mirrors_pb2.VerifySealsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.VerifySealsResponse, _abc.Awaitable[_mirrors_pb2.VerifySealsResponse]]:
+        """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
+        record's sender or a dead letter's origin. A mirror calls this in its source.
+        """
+
+    @_abc_1.abstractmethod
+    def SignRecords(
+        self,
+        request: _mirrors_pb2.SignRecordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.SignRecordsResponse, _abc.Awaitable[_mirrors_pb2.SignRecordsResponse]]:
+        """Makes this cluster's seals for copied records. It needs WRITE on the cluster, because the caller
+        could have any sender vouched for.
         """
 
 def add_MirrorsServicer_to_server(servicer: MirrorsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

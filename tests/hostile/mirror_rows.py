@@ -21,6 +21,10 @@ def mirror_rows() -> Iterator[Row]:
             yield row(
                 name, "an ordinary topic", filled(kind, {"topic": TOPIC, "partition": 0}), "MIRROR_FENCED", "topic"
             )
+    yield row(f"{MIRRORS}/VerifySeals", "no topic", mirrors_pb2.VerifySealsRequest(), INVALID, "topic")
+    for what, seal in (("an unknown seal", {"name": "x"}), ("a missing record", {"name": "sqs:seal", "record": 1})):
+        signing = mirrors_pb2.SignRecordsRequest(records=[{}], seals=[seal])
+        yield row(f"{MIRRORS}/SignRecords", what, signing, INVALID, "seals")
     for what, source in (("a long source", "x" * 513), ("a source with a line end", "a\nb")):
         request = admin_pb2.CreateTopicRequest(name="mirrored", mirror_source=source)
         yield row("/raftmq.v1.Admin/CreateTopic", what, request, INVALID, "mirror_source")

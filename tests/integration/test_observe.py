@@ -138,6 +138,7 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
     elsewhere = {"raftmq_memory_calls_allowed_bytes", "raftmq_node_certificate_expires_seconds"}
     """Of nodes whose memory is limited, or that have a certificate."""
     elsewhere |= {"raftmq_mirror_lag", "raftmq_mirror_report_age_seconds"}  # These need a mirrored topic.
+    elsewhere |= {"raftmq_mirror_differences"}
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere
     own = {name for name in families if name.startswith("raftmq_")}
     assert own == known

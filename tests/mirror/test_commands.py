@@ -157,7 +157,7 @@ class SourceWithInvalidGroup(RenamingSource):
         return [SourceGroup("valid only in Kafka: *", False, {(topic, 0): Commit(0, "") for topic in topics})]
 
 
-async def test_a_promotion_needs_force_if_the_offsets_of_a_group_were_not_copied(clusters: Clusters) -> None:
+async def test_a_promotion_is_refused_if_the_offsets_of_a_group_were_not_copied(clusters: Clusters) -> None:
     client, copy = clusters.client, PREFIX + "orders"
     await client.admin.create_topic("orders", partitions=1)
     mirror = Mirror(SourceWithInvalidGroup(client), client, MirrorOptions([copy], interval_s=0.1), lambda _: None)
@@ -165,7 +165,8 @@ async def test_a_promotion_needs_force_if_the_offsets_of_a_group_were_not_copied
     await clusters.until_created(copy, running)
     code, out = await clusters.mirror("promote", copy, "--yes")
     assert code
-    assert f"{copy}: the offsets of 1 consumer group could not be copied. All records are copied." in out
+    assert "valid only in Kafka: *" in out
+    assert "Everything is copied" not in out
     assert (await client.admin.describe_topic(copy)).mirror_source
     assert (await clusters.mirror("promote", copy, "--yes", "--force"))[0] == 0
     await running

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import ConfigEntry, ConfigSource
 
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.kafka_source import connect_kafka
+from raftmq.mirror.kafka_source import KafkaSource, connect_kafka, read_configs
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.testing.history.cluster_launcher import HOST, configuration, started
@@ -75,3 +79,33 @@ async def test_kafka_consumers_read_the_same_from_the_copy(tmp_path: Path) -> No
         assert (committed.offset, committed.metadata) == (4, "")
     verify = await asyncio.create_subprocess_exec(sys.executable, "-m", "raftmq", "verify", new.config.nodes[0].data)
     assert await verify.wait() == 0
+
+
+@pytest.mark.parametrize(("policy", "retention_ms"), [("delete", 3_000), ("", 0)])
+def test_a_topic_without_a_cleanup_policy_is_kept_forever(policy: str, retention_ms: int) -> None:
+    configs = {"cleanup.policy": policy, "retention.ms": "3000"}
+    entries = {name: ConfigEntry(name, value, ConfigSource.DYNAMIC_TOPIC_CONFIG) for name, value in configs.items()}
+    settings, findings = read_configs(TOPIC, entries)
+    assert (settings["retention_ms"], findings) == (retention_ms, [])
+
+
+def resolved(result: object) -> Future[object]:
+    future: Future[object] = Future()
+    future.set_exception(result) if isinstance(result, Exception) else future.set_result(result)
+    return future
+
+
+async def test_groups_of_all_types_are_read_and_a_forbidden_one_fails_alone() -> None:
+    def offsets(request: list[Any], **_: object) -> dict[str, Future[object]]:
+        if request[0].group_id == "foreign":
+            return {"foreign": resolved(KafkaException(KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED)))}
+        return {"streams": resolved(SimpleNamespace(topic_partitions=[TopicPartition(TOPIC, 0, 60)]))}
+
+    admin = Mock(list_consumer_group_offsets=offsets)
+    admin.list_consumer_groups.return_value = resolved(Mock(errors=[], valid=[Mock(group_id="foreign")]))
+    admin.list_groups.return_value = [Mock(id="streams")]
+    source = KafkaSource(admin, {"log_level": 0, "enable.metrics.push": False}, print)
+    foreign, streams = await source.consumer_groups([TOPIC])
+    await source.close()
+    assert (foreign.is_forbidden, foreign.commits) == (True, {})
+    assert (streams.error, streams.commits[TOPIC, 0].offset) == ("", 60)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
 
@@ -19,13 +19,16 @@ from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
 from raftmq.mirror.batch_builder import BATCH_RECORDS, Append, pack
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.findings import Finding, Kind, from_wire, to_wire
 from raftmq.mirror.offset_sync import OffsetCopier
 from raftmq.mirror.partition_copier import PartitionCopier
-from raftmq.mirror.promotion import describe_topics, wait_until_complete
+from raftmq.mirror.promotion import describe_topics, findings_of, wait_for_mirror, wait_until_complete
+from raftmq.mirror.quarantine import RETRY_S
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
 from raftmq.node.broker import broker_service
+from raftmq.node.broker.mirror_findings import check_comparison, redact
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
@@ -370,5 +373,194 @@ def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
             await mirror(client).run()
         with pytest.raises(RaftmqError, match="not mirrored"):
             await describe_topics(Destination(client), [COPY])
+
+    simulate(scenario)
+
+
+@asynccontextmanager
+async def mirroring_all(client: Client, *topics: str) -> AsyncIterator[None]:
+    """Run a mirror of several topics during the block. It must not end."""
+    options = MirrorOptions([PREFIX + topic for topic in topics], interval_s=0.3)
+    running = asyncio.create_task(Mirror(RenamingSource(client), client, options, lambda _: None).run())
+    await asyncio.sleep(2)
+    yield
+    assert not running.done(), running.result()
+    running.cancel()
+    await asyncio.wait([running])
+
+
+async def differences(client: Client, *patterns: str) -> list[tuple[str, str]]:
+    """Wait as a promotion does, and return the kind and the topic of each difference."""
+    names = [topic.name for topic in await client.admin.list_topics() if topic.mirror_source]
+    topics, is_confirmed, _ = await wait_for_mirror(Destination(client), names, 10)
+    assert is_confirmed
+    return [(one.kind, one.topic) for one in findings_of(topics, patterns or ["*"]) if not one.is_limit]
+
+
+def test_a_failed_topic_is_quarantined_and_retried_while_the_others_are_copied() -> None:
+    async def scenario(client: Client) -> None:
+        for topic in (TOPIC, "other"):
+            await client.admin.create_topic(topic, partitions=1)
+        async with mirroring_all(client, TOPIC, "other"):
+            await client.admin.delete_topic(TOPIC)
+            await client.admin.create_topic(TOPIC, partitions=1)
+            await write(client, b"new")
+            await asyncio.sleep(2)
+            await write(client, b"later", topic="other")
+            assert await differences(client) == [(Kind.TOPICS, COPY)]
+            assert await differences(client, PREFIX + "other") == []
+            assert not await wait_until_complete(Destination(client), [COPY, PREFIX + "other"], 5)
+            assert await read(client, PREFIX + "other") == [(0, b"later")]
+
+            await client.admin.delete_topic(COPY)
+            await asyncio.sleep(RETRY_S)
+            assert await differences(client) == []
+            assert await read(client, COPY) == [(0, b"new")]
+
+    simulate(scenario)
+
+
+def test_a_topic_whose_copier_fails_stays_quarantined_through_its_retries() -> None:
+    async def scenario(client: Client) -> None:
+        for topic in (TOPIC, "other"):
+            await client.admin.create_topic(topic, partitions=1)
+        await catch_up(client)  # while the topic is empty
+        await write(client, b"a", b"b", b"c")
+        await client.admin.delete_records(TOPIC, {0: 2})
+        async with mirroring_all(client, TOPIC, "other"):
+            assert await differences(client) == [(Kind.TOPICS, COPY)]
+            await asyncio.sleep(RETRY_S)
+            assert await differences(client) == [(Kind.TOPICS, COPY)]
+
+    simulate(scenario)
+
+
+def test_skipped_and_deleted_topics_are_differences_but_a_promoted_one_is_not() -> None:
+    async def scenario(client: Client) -> None:
+        for topic in (TOPIC, "kept", "skipped", "deleted"):
+            await client.admin.create_topic(topic, partitions=1)
+            await write(client, b"a", topic=topic)
+        await client.admin.create_topic(PREFIX + "skipped", partitions=1)
+        await write(client, b"unrelated", topic=PREFIX + "skipped")
+        await catch_up(client)
+        await Destination(client).promote(COPY)
+        await write(client, b"after the promotion", topic=COPY)
+        async with mirroring_all(client, TOPIC, "kept", "skipped", "deleted"):
+            await client.admin.delete_topic("deleted")
+            assert await differences(client) == [(Kind.TOPICS, PREFIX + "deleted"), (Kind.TOPICS, PREFIX + "skipped")]
+
+    simulate(scenario)
+
+
+def test_finished_messages_behind_a_dead_letter_are_differences_until_it_is_gone() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings()})
+        await write(client, b"done", b"dead", b"done too", b"ready")
+        async with mirroring_all(client, TOPIC):
+            first, dead, third = await client.queues.receive(TOPIC, "work", max_messages=3, wait_ms=1_000)
+            await client.queues.settle(TOPIC, "work", [first.token], "ack")
+            assert await differences(client) == []
+            await client.queues.settle(TOPIC, "work", [third.token], "ack")
+            await client.queues.settle(TOPIC, "work", [dead.token], "park")
+            assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY), (Kind.DEAD_LETTERS, COPY)]
+            await client.queues.drop_parked(TOPIC, "work")
+            assert await differences(client) == []
+
+    simulate(scenario)
+
+
+def test_offsets_that_a_group_with_members_rejects_are_a_difference() -> None:
+    async def scenario(client: Client) -> None:
+        for topic in (TOPIC, "moved"):
+            await client.admin.create_topic(topic, partitions=1)
+        await write(client, b"a", b"b")
+        await client.groups.commit_offsets("shop", {(TOPIC, 0): 1})
+        async with AsyncExitStack() as member:
+            await member.enter_async_context(client.consumer("moved", group=PREFIX + "shop"))
+            async with mirroring_all(client, TOPIC):
+                assert await differences(client) == [(Kind.OFFSETS, COPY)]
+                await member.aclose()
+                assert await differences(client) == []
+
+    simulate(scenario)
+
+
+def test_findings_that_do_not_fit_into_a_report_are_counted_for_all_topics() -> None:
+    findings = [Finding(Kind.TOPICS, "x" * 1_000, f"topic-{number}") for number in range(1_000)]
+    check_comparison(comparison := to_wire(findings))
+    *listed, rest = from_wire(comparison)
+    assert (rest.topic, rest.is_limit, int(rest.text.split()[0])) == ("", False, 1_000 - len(listed))
+
+
+@pytest.mark.parametrize("findings", [[{"kind": "a\nb"}], [{"kind": "a", "text": "x" * 601}], [{"kind": "a"}] * 201])
+def test_a_report_with_invalid_findings_is_rejected(findings: list[dict[str, str]]) -> None:
+    with pytest.raises(InvalidArgument):
+        check_comparison(mirrors_pb2.Comparison(findings=findings))
+
+
+def test_findings_hide_the_names_that_the_caller_may_not_describe() -> None:
+    own = Finding(Kind.SETTINGS, "about mine", "mine")
+    secrets = [
+        Finding(Kind.TOPICS, "about secret", "secret"),
+        Finding(Kind.OFFSETS, "about secret", "mine", "secret"),
+        Finding(Kind.BINDINGS, "from secret", "mine"),
+        Finding(Kind.USERS, "user secret"),
+    ]
+    redact(comparison := to_wire([own, *secrets]), lambda _, name: name == "mine")
+    assert "secret" not in str(comparison)
+    assert own in from_wire(comparison)
+    assert len(comparison.findings) == 5
+
+
+def test_a_copy_delivers_queue_messages_only_from_its_promotion_on() -> None:
+    async def scenario(client: Client) -> None:
+        await mirrored_topic(client, records_at(0))
+        await client.queues.set_group(COPY, "work")
+        async with client.queue(COPY, "work") as worker:
+            assert await worker.get(3_000) is None
+            await Destination(client).promote(COPY)
+            message = await worker.get(1_000)
+            assert message is not None
+            assert (message.offset, message.attempt) == (0, 1)
+
+    simulate(scenario)
+
+
+def test_a_table_of_the_copy_has_the_newest_value_of_a_key_that_changed_its_partition() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=2)
+        async with client.producer(TOPIC) as producer:
+            for key, partition, value in [(b"a", 0, b"old"), (b"b", 1, b"old"), (b"a", 1, b"new"), (b"b", 0, b"new")]:
+                await producer.send(value, key=key, partition=partition, timestamp_ms=5)
+                await asyncio.sleep(0.1)
+        await catch_up(client)
+        async with client.table(COPY) as table, client.table(TOPIC) as original:
+            assert dict(table.items()) == {b"a": b"new", b"b": b"new"}
+            assert table.record(b"a").append_time_ms == original.record(b"a").append_time_ms
+
+    simulate(scenario)
+
+
+def test_transaction_markers_in_a_backlog_are_no_difference() -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings(lease_ms=600_000)})
+        for value in (b"a", b"b", b"c"):
+            async with client.transaction("till") as transaction:
+                await transaction.send(TOPIC, value)
+        async with mirroring_all(client, TOPIC):
+            first, _, last = await client.queues.receive(TOPIC, "work", wait_ms=1_000)
+            await client.queues.settle(TOPIC, "work", [first.token], "ack")
+            assert await differences(client) == []
+            await client.queues.settle(TOPIC, "work", [last.token], "ack")
+            assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY)]
+
+    simulate(scenario)
+
+
+def test_a_mirror_that_stopped_just_before_the_wait_is_silent() -> None:
+    async def scenario(client: Client) -> None:
+        await Destination(client).report(await mirrored_topic(client, records_at(0)), 0, 1, {})
+        confirmation = await wait_for_mirror(Destination(client), [COPY], 0.59)
+        assert (confirmation.is_confirmed, confirmation.silent) == (False, [COPY])
 
     simulate(scenario)

@@ -8,27 +8,36 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import asdict, dataclass
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.console import RenderableType
 from rich.live import Live
 
 import raftmq
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
+from raftmq.cli.mirror_verdict import ALL_KINDS, ROWS_SHOWN, Verdict, ago
 from raftmq.client.client import Client
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.promotion import TopicStatus, describe_topics, wait_until_complete
+from raftmq.mirror.findings import Kind
+from raftmq.mirror.promotion import (
+    Confirmation,
+    TopicStatus,
+    describe_topics,
+    findings_of,
+    is_compared,
+    wait_for_mirror,
+)
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Source, Warn
+from raftmq.mirror.state_catalog import OPTIONAL
 
 app = typer.Typer(
     help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make them "
@@ -40,7 +49,6 @@ PROGRESS_S = 1.0
 LOG_PROGRESS_S = 10.0
 """How often the progress is printed if the output is not a terminal."""
 REPEAT_WARNING_S = 300.0
-ROWS_SHOWN = 20
 CREDENTIAL_VARIABLES = ("RAFTMQ_USER", "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE")
 
 TopicsArgument = Annotated[
@@ -191,16 +199,27 @@ async def run_mirror(
             "--skip-deleted", help="Skip records that the source deletes before they are copied, and keep mirroring."
         ),
     ] = False,
+    include: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KIND",
+            help="Also copy 'users' (with their passwords), 'acls' or 'quotas' from a raftmq source. Can be repeated.",
+        ),
+    ] = None,
 ) -> None:
     """Continuously copy topics into this cluster, until 'raftmq mirror promote' makes the copies writable.
 
     Every record keeps its offset, timestamp, key and headers. Topic settings, added partitions and the positions of
-    consumer groups and queue groups are copied too. The copies are read-only until 'raftmq mirror promote'.
+    consumer groups and queue groups are copied too. From raftmq, so are virtual hosts, exchanges, bindings and
+    policies. The copies are read-only until 'raftmq mirror promote'.
 
-    The command can be stopped at any moment, and resumes without loss or duplicates.
+    The command can be stopped at any moment, and resumes without loss or duplicates. A topic that fails is quarantined
+    and retried, and the others are still copied.
     """
     source.check()
-    options, warn = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted), Warnings()
+    if include and not (source.from_raftmq and set(include) <= set(OPTIONAL)):
+        raise CommandError(f"--include needs --from-raftmq, and one of {', '.join(OPTIONAL)}", code=ExitCode.USAGE)
+    options, warn = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted, include or ()), Warnings()
     try:
         async with target.client() as client, source.connect(warn) as connected:
             mirror = Mirror(connected, client, options, warn)
@@ -264,10 +283,12 @@ async def status(
 
     def row(topic: TopicStatus) -> tuple[object, ...]:
         lag = "unknown" if any(one.error for one in topic.partitions) else f"{topic.lag:,}"
-        return topic.topic, len(topic.partitions), lag, _ago(topic.report_age_ms), topic.source
+        return topic.topic, len(topic.partitions), lag, ago(topic.report_age_ms), topic.source
 
     columns = ("topic", "#partitions", "#lag", "last report", "source")
     output.show_list(found, columns, row, as_json=as_json, nothing="no mirrored topics")
+    if differences := sum(not one.is_limit for one in findings_of(found, topics or ["*"])):
+        output.notice(f"the mirror has reported {output.plural(differences, 'difference')}: see 'raftmq mirror verify'")
 
 
 async def _mirrored(client: Client, patterns: Sequence[str]) -> list[str]:
@@ -279,8 +300,79 @@ async def _mirrored(client: Client, patterns: Sequence[str]) -> list[str]:
     return [name for name in names if not patterns or any(fnmatchcase(name, pattern) for pattern in patterns)]
 
 
-def _ago(age_ms: int | None) -> str:
-    return "never" if age_ms is None else f"{age_ms / 1000:,.0f} s ago"
+AcceptOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KIND",
+        help="A kind of difference to accept, as the list of differences names it, or 'all'. Can be repeated.",
+    ),
+]
+
+
+async def _compare(
+    client: Client,
+    patterns: Sequence[str],
+    accept: Sequence[str],
+    wait_s: float | None,
+    *,
+    is_source_live: bool = False,
+) -> Verdict:
+    """Wait up to `wait_s` for the mirror to compare the topics that match `patterns`, or else use its last reports."""
+    for kind in accept:
+        if kind != ALL_KINDS and kind not in set(Kind):
+            hint = f"the kinds are {', '.join(Kind)} and {ALL_KINDS}"
+            raise CommandError(f"--accept does not know the kind '{kind}'", hint=hint, code=ExitCode.USAGE)
+    destination, names = Destination(client), await _mirrored(client, patterns)
+    if not names:
+        raise CommandError("this cluster has no mirrored topics", hint="'raftmq mirror run' creates them")
+    if wait_s is None:
+        confirmation = Confirmation(await describe_topics(destination, names), False, [])
+    else:
+        confirmation = await wait_for_mirror(destination, names, wait_s, is_source_live=is_source_live)
+    findings = findings_of(confirmation.topics, patterns or ["*"])
+    if not confirmation.is_confirmed:  # Only the reports of other topics say why one is quarantined.
+        with suppress(RaftmqError):
+            others = await describe_topics(
+                destination, [one for one in await _mirrored(client, ()) if one not in names]
+            )
+            relayed = (one for one in findings_of(others) if one.topic in names)
+            findings = sorted({*findings, *relayed})
+    return Verdict(confirmation, findings, accept, is_source_live)
+
+
+@app.command()
+@client_command
+async def verify(
+    target: Target,
+    topics: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="TOPIC", help="Topic names or patterns. Default: all mirrored topics."),
+    ] = None,
+    accept: AcceptOption = None,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror's comparison.")] = 60,
+    as_json: JsonOption = False,
+) -> None:
+    """Compare the copies with their source, and list every difference. Applications can keep running.
+
+    The running mirror makes the comparison. The exit code is 0 if nothing differs, 1 if something differs or the mirror
+    does not catch up in time, and 3 if no mirror has compared the topics.
+    """
+    async with target.client() as client:
+        verdict = await _compare(client, topics or (), accept or (), wait, is_source_live=True)
+    output.show_result(verdict.document(), verdict.render(), as_json=as_json)
+    if verdict.confirmation.silent or not is_compared(verdict.confirmation.topics):
+        raise CommandError(
+            f"no running mirror has compared the topics{verdict.silent_topics()}",
+            hint="check that 'raftmq mirror run' is running and reaches its source, and that it and this cluster are "
+            "up to date",
+            code=ExitCode.UNAVAILABLE,
+        )
+    if verdict.refused:
+        raise CommandError(verdict.summary(), hint=f"correct that, or ignore it with {verdict.accept_options()}")
+    if not verdict.confirmation.is_confirmed:
+        raise CommandError(
+            f"the mirror has not caught up within {wait:g} s", hint="'raftmq mirror status' shows its lag"
+        )
 
 
 @app.command()
@@ -292,9 +384,11 @@ def promote(
         bool,
         typer.Option(
             "--force",
-            help="Promote without waiting for the mirror to catch up. Records not yet copied are left behind.",
+            help="Promote without waiting for the mirror to catch up, and accept all differences. Records not yet "
+            "copied are left behind.",
         ),
     ] = False,
+    accept: AcceptOption = None,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror to finish copying.")] = 60,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show what would be promoted without changing anything.")
@@ -304,29 +398,31 @@ def promote(
 ) -> Work:
     """Stop mirroring topics and make them writable. This cannot be undone.
 
-    Stop the source's producers and consumers first. The command waits until the running mirror confirms that everything
-    is copied, shows the plan, and asks for confirmation unless --yes is given. If the source is lost, use --force.
+    Stop the source's producers and consumers first. The command waits until the running mirror has copied all records
+    and compared both sides. It lists every difference, and refuses unless you accept it. Then it asks for confirmation,
+    unless --yes is given. If the source is lost, use --force, which lists what was last known to differ.
     """
     planned: list[TopicStatus] = []
 
     async def plan() -> None:
         async with target.client() as client:
-            destination, names = Destination(client), await _mirrored(client, topics)
-            is_complete = not (force or dry_run) and await wait_until_complete(destination, names, wait)
-            planned.extend(await describe_topics(destination, names))
-        has_failed_groups = any(topic.failed_groups for topic in planned)
-        document = {"complete": is_complete and not has_failed_groups, "topics": [asdict(topic) for topic in planned]}
-        output.show_result(document, _plan(planned, is_complete), as_json=as_json)
-        if not (is_complete or force or dry_run):
+            verdict = await _compare(client, topics, accept or (), None if force or dry_run else wait)
+        planned.extend(verdict.confirmation.topics)
+        effect = "A promotion stops the mirror for these topics and makes them writable."
+        output.show_result(verdict.document(), verdict.render(effect), as_json=as_json)
+        if force or dry_run:
+            return
+        if not verdict.confirmation.is_confirmed:
             raise CommandError(
-                "nothing was promoted: no running mirror has confirmed that everything is copied",
+                "nothing was promoted: no running mirror has confirmed that everything is copied"
+                + verdict.silent_topics(),
                 hint="stop the source's producers, end their open transactions, and keep 'raftmq mirror run' running; "
                 "if the source is lost, or an earlier promotion was interrupted, use --force",
             )
-        if has_failed_groups and not (force or dry_run):
+        if verdict.refused:
             raise CommandError(
-                "nothing was promoted: the committed offsets of some consumer groups could not be copied",
-                hint="'raftmq mirror run' prints the groups and the reasons; --force promotes without their offsets",
+                f"nothing was promoted: {verdict.summary()}",
+                hint=f"correct the differences and try again, or promote despite them with {verdict.accept_options()}",
             )
 
     async def apply() -> None:
@@ -341,33 +437,3 @@ def promote(
     if not (yes or dry_run):
         confirm(f"Promote {output.plural(len(planned), 'topic')}?")
     return apply()
-
-
-def _plan(topics: Sequence[TopicStatus], is_complete: bool) -> RenderableType:
-    rows = [(topic.topic, len(topic.partitions), f"{topic.lag:,}", _ago(topic.report_age_ms)) for topic in topics]
-    lines = [
-        f"{topic.topic}/{one.partition}: "
-        + (f"unknown ({one.error})" if one.error else f"offsets {one.end_offset} to {one.source_end_offset - 1}")
-        for topic in topics
-        for one in topic.partitions
-        if one.error or one.lag
-    ]
-    if len(lines) > ROWS_SHOWN:
-        lines[ROWS_SHOWN:] = [f"and {len(lines) - ROWS_SHOWN:,} more, which --json lists"]
-    if lines:
-        lines.insert(0, "Not copied yet:")
-    failed = [topic for topic in topics if topic.failed_groups]
-    lines += [
-        f"{topic.topic}: the offsets of {output.plural(topic.failed_groups, 'consumer group')} could not be copied."
-        for topic in failed
-    ]
-    if is_complete:
-        lines.append("All records are copied." if failed else "Everything is copied.")
-    else:
-        lines.append(
-            "Records that the source accepted after the last report are not counted here, and may be missing too."
-        )
-    lines.append("A promotion stops the mirror for these topics and makes them writable.")
-    return output.stack(
-        output.table("", ("topic", "#partitions", "#not copied", "last report"), rows), "\n".join(lines)
-    )

@@ -16,6 +16,10 @@ from __future__ import annotations
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
 
+FINDINGS_MAX = 200
+FINDING_TEXT_MAX = 600
+"""The limits on the comparison in a report, which the leader keeps in memory."""
+
 
 @frozen
 class MirrorState:

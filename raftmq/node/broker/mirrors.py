@@ -24,6 +24,8 @@ from raftmq.node.broker.dispatch.fan_out import Answers, complete
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.mirror_findings import check_comparison, redact
+from raftmq.node.broker.mirror_seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import Acks, AppendRequest, TopicLimits
@@ -56,6 +58,7 @@ class MirrorService:
             "Mirrors.DescribeMirror": MethodHandler(self.describe, reads=True, target=self._describe_target),
             "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
             "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
+            **SealMethods(self._view).entries(),
         }
 
     def _partition_target(self, request: Any) -> Target:
@@ -125,6 +128,7 @@ class MirrorService:
         """
         topic, group = self._partition(request)
         expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
+        check_comparison(request.comparison)
         await self._until_serving(group, context)
         for position in request.queue_positions:
             record = self._queue_groups.group(topic.name, position.group)
@@ -137,7 +141,8 @@ class MirrorService:
                 await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
         leader = self._leader(group)
         leader.admit()
-        leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups)
+        comparison = request.comparison if request.HasField("comparison") else None
+        leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups, comparison)
         return mirrors_pb2.ReportSourceResponse(header=self._view.header(group))
 
     # -- describing --------------------------------------------------------------------------------------------------
@@ -191,7 +196,9 @@ class MirrorService:
             source_end_offset=lag.source_end_offset,
             fenced=leader.applied.is_fenced,
             failed_groups=leader.failed_groups,
+            comparison=leader.comparison,
         )
+        redact(described.comparison, self._dispatcher.sees(context.caller))
         if lag.report_age_ms is not None:
             described.report_age.FromMilliseconds(lag.report_age_ms)
         return response

@@ -123,6 +123,12 @@ MIRROR_REPORT_AGE = _gauge(
     "mirror is stopped or cannot reach its source.",
     "topic",
 )
+MIRROR_DIFFERENCES = _gauge(
+    "mirror_differences",
+    "Differences between mirrored topics and their source, according to the mirror's last reports to this node. The "
+    "kind 'topics' counts topics that are quarantined, skipped, or deleted in the source.",
+    "kind",
+)
 QUEUE_RECORDS = _gauge(
     "queue_records",
     "Records of a work queue (queue group) in partitions led by this node, by state: unseen (not read from the log "

@@ -1,6 +1,8 @@
-"""Collects the lag of the mirrored topics whose partitions this node leads."""
+"""Collects the lag and the differences of the mirrored topics whose partitions this node leads."""
 
 from __future__ import annotations
+
+from collections import Counter
 
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics
@@ -9,6 +11,7 @@ from raftmq.server.observe.metrics import Readings
 
 def collect(readings: Readings, node_core: NodeCore) -> None:
     clock, led = node_core.queues.clock, node_core.replicas.led
+    differences: set[tuple[str, str, str]] = set()
     for topic in node_core.controller.image.topics.values():
         if not topic.mirror_source:
             continue
@@ -18,3 +21,8 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
             readings.put(metrics.MIRROR_LAG, sum(lag.offsets for lag in lags), topic.name)
             ages_s = [float("inf") if lag.report_age_ms is None else lag.report_age_ms / 1000 for lag in lags]
             readings.put(metrics.MIRROR_REPORT_AGE, max(ages_s), topic.name)
+        for replica in replicas:
+            if replica.leadership and (comparison := replica.leadership.mirror.comparison):
+                differences |= {(one.kind, one.topic, one.text) for one in comparison.findings if not one.is_limit}
+    for kind, count in sorted(Counter(kind for kind, _, _ in differences).items()):
+        readings.put(metrics.MIRROR_DIFFERENCES, count, kind)

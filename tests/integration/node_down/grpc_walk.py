@@ -282,6 +282,8 @@ async def _mirrors(call: Caller) -> None:
     await call("Mirrors.AppendMirrored", topic="mirrored", partition=0, end_offset=5)
     await call("Mirrors.ReportSource", topic="mirrored", partition=0, source_end_offset=7)
     assert (await call("Mirrors.DescribeMirror", topic="mirrored")).partitions[0].end_offset == 5
+    await call("Mirrors.VerifySeals", topic="mirrored")
+    await call("Mirrors.SignRecords")
     await call("Mirrors.FenceMirror", topic="mirrored", partition=0)
     await call("Mirrors.PromoteTopic", topic="mirrored")
 

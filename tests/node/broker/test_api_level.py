@@ -34,7 +34,7 @@ LEVELS = {
     14: "Admin: CreateVirtualHost DeleteVirtualHost ListVirtualHosts SetPolicy DeletePolicy ListPolicies; "
     "Connections: ListConnections CloseConnection; Queue: MoveBack; Access: AlterScramCredentials; "
     "Mirrors: AppendMirrored ReportSource DescribeMirror FenceMirror PromoteTopic",
-    15: "Admin: AlterVirtualHost",
+    15: "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

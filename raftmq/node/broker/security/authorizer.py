@@ -308,6 +308,8 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Mirrors.DescribeMirror": (_topic(DESCRIBE),),
     "Mirrors.FenceMirror": (_topic(ALTER),),
     "Mirrors.PromoteTopic": (_topic(ALTER),),
+    "Mirrors.VerifySeals": (_topic(READ),),
+    "Mirrors.SignRecords": _ADMINISTER,
     "Backup.GetLogEnd": _ADMINISTER,
     "Backup.ReadLog": _ADMINISTER,
     "Backup.ReadState": _ADMINISTER,
@@ -373,6 +375,7 @@ class Authorizer:
         self.administrative = {full_name(name) for name, needs in NEEDS.items() if _changes(needs)} - {
             full_name("Backup.ReadLog"),  # thousands of calls, each after a GetLogEnd
             full_name("Mirrors.AppendMirrored"),  # a mirror calls these all the time
+            full_name("Mirrors.SignRecords"),
             full_name("Mirrors.ReportSource"),
         }
         """Methods whose every call is in the audit log."""

@@ -12,6 +12,7 @@ from raftmq.core.partition.mirror import MirrorState
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import MirrorFenced, PreconditionFailed
 from raftmq.node.replica.replica import Replica
+from raftmq.v1 import mirrors_pb2
 
 
 class MirrorLag(NamedTuple):
@@ -44,6 +45,8 @@ class MirrorLeader:
         does not grow the log."""
         self.failed_groups = 0
         """The number of consumer groups whose offsets the mirror could not copy, according to that report."""
+        self.comparison: mirrors_pb2.Comparison | None = None
+        """The differences from the source, if that report had a comparison."""
 
     @property
     def applied(self) -> MirrorState:
@@ -77,9 +80,12 @@ class MirrorLeader:
     def fence_proposed(self) -> None:
         self._proposed = replace(self._state, is_fenced=True)
 
-    def report(self, source_end_offset: Offset, now: Tick, failed_groups: int) -> None:
+    def report(
+        self, source_end_offset: Offset, now: Tick, failed_groups: int, comparison: mirrors_pb2.Comparison | None
+    ) -> None:
         self._report = source_end_offset, now
         self.failed_groups = failed_groups
+        self.comparison = comparison
 
     def lag(self, now: Tick, wall_ms: int) -> MirrorLag:
         """Return how far the partition is behind its source, according to the mirror's last progress report to this

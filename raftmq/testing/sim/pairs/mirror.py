@@ -18,7 +18,7 @@ from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import Bounds, MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
+from raftmq.mirror.source import Bounds, MirrorError, QueuePosition, Slice, SourceChanged, SourceGroup, SourceTopic
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.pairs.committed_logs import Stored, TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import message_of
@@ -39,6 +39,9 @@ Place = tuple[int, int, int]
 
 class RenamingSource:
     """Presents topics and consumer groups with `PREFIX`, so that they can be mirrored within their cluster."""
+
+    cluster = None
+    """Both sides share their definitions, so there are none to copy."""
 
     def __init__(self, client: Client, histories: Histories | None = None) -> None:
         """Create the source. Its log start offsets are reported to `histories`, because the mirror may delete the
@@ -70,10 +73,10 @@ class RenamingSource:
         groups = await self._source.consumer_groups([name.removeprefix(PREFIX) for name in topics])
         return [
             SourceGroup(PREFIX + name, has_members, {(PREFIX + key[0], key[1]): one for key, one in commits.items()})
-            for name, has_members, commits in groups
+            for name, has_members, commits, *_ in groups
         ]
 
-    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, int]]:
+    async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         return await self._source.queue_positions(_original(topic))
 
 

@@ -1,0 +1,114 @@
+"""Presents the comparison of mirrored topics with their source, for ``raftmq mirror verify`` and ``promote``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
+
+from rich.console import RenderableType
+from rich.text import Text
+
+from raftmq.cli import output
+from raftmq.mirror.findings import Finding
+from raftmq.mirror.promotion import Confirmation, is_compared
+from raftmq.mirror.state_catalog import explain
+
+ALL_KINDS = "all"
+ROWS_SHOWN = 20
+NAMES_SHOWN = 5
+
+
+@dataclass(frozen=True)
+class Verdict:
+    confirmation: Confirmation
+    findings: Sequence[Finding]
+    accepted: Collection[str]
+    """The kinds of differences that the operator accepts."""
+    is_source_live: bool
+
+    @property
+    def differences(self) -> list[Finding]:
+        return [one for one in self.findings if not one.is_limit]
+
+    @property
+    def limits(self) -> list[Finding]:
+        return [replace(one, text=explain(one)) for one in self.findings if one.is_limit]
+
+    @property
+    def refused(self) -> list[Finding]:
+        return [one for one in self.differences if one.kind not in self.accepted and ALL_KINDS not in self.accepted]
+
+    def summary(self) -> str:
+        names = _some(one.topic or one.kind for one in self.refused)
+        return f"the copy has {output.plural(len(self.refused), 'difference')} from its source, in {names}"
+
+    def silent_topics(self) -> str:
+        return f" (no report for {_some(self.confirmation.silent)})" if self.confirmation.silent else ""
+
+    def accept_options(self) -> str:
+        return " ".join(f"--accept {kind}" for kind in sorted({one.kind for one in self.refused}))
+
+    def document(self) -> dict[str, object]:
+        topics = self.confirmation.topics
+        return {
+            "complete": self.confirmation.is_confirmed and not self.differences,
+            "compared": is_compared(topics),
+            "topics": [{key: value for key, value in asdict(one).items() if key != "findings"} for one in topics],
+            "differences": [asdict(one) for one in self.differences],
+            "limits": [asdict(one) for one in self.limits],
+        }
+
+    def render(self, *closing: str) -> RenderableType:
+        topics, is_confirmed, _ = self.confirmation
+        rows = [(one.topic, len(one.partitions), f"{one.lag:,}", ago(one.report_age_ms)) for one in topics]
+        missing = [
+            f"{topic.topic}/{one.partition}: "
+            + (f"unknown ({one.error})" if one.error else f"offsets {one.end_offset} to {one.source_end_offset - 1}")
+            for topic in topics
+            for one in topic.partitions
+            if one.error or one.lag
+        ]
+        lines = [
+            *_section("Not copied yet:", _shortened(missing)),
+            *_section("Differences:" if is_confirmed else "Last known differences:", _texts(self.differences)),
+            *_section("Limits of this mirror:", _shortened(_texts(self.limits))),
+            *self._conclusion(),
+            *closing,
+        ]
+        table = output.table("", ("topic", "#partitions", "#not copied", "last report"), rows)
+        return output.stack(table, Text("\n".join(map(output.printable, lines))))
+
+    def _conclusion(self) -> Iterable[str]:
+        topics, is_confirmed, _ = self.confirmation
+        if not is_confirmed:
+            yield "Whatever changed in the source after the last report is not listed here, and may be missing too."
+        if not is_compared(topics):
+            yield (
+                "No comparison is known for some topics, because the mirror has not reported to their current leader, "
+                "or it or this cluster is of an earlier release. Check exchanges, bindings and policies yourself."
+            )
+        elif is_confirmed and not self.differences:
+            until = " up to the start of this check" if self.is_source_live else ""
+            yield f"Everything is copied{until}, apart from the limits above."
+
+
+def ago(age_ms: int | None) -> str:
+    return "never" if age_ms is None else f"{age_ms / 1000:,.0f} s ago"
+
+
+def _texts(findings: Iterable[Finding]) -> list[str]:
+    return [f"{one.kind}: {one.text}" for one in findings]
+
+
+def _section(title: str, lines: Sequence[str]) -> list[str]:
+    return [title, *(f"  {line}" for line in lines)] if lines else []
+
+
+def _shortened(lines: list[str]) -> list[str]:
+    more = len(lines) - ROWS_SHOWN
+    return [*lines[:ROWS_SHOWN], f"and {more:,} more, which --json lists"] if more > 0 else lines
+
+
+def _some(names: Iterable[str]) -> str:
+    distinct = sorted(set(names))
+    return ", ".join(distinct[:NAMES_SHOWN]) + (" and others" if len(distinct) > NAMES_SHOWN else "")

@@ -1,0 +1,238 @@
+"""Exports, applies and removes the definitions of a raftmq cluster: its metadata other than topics and queue groups.
+
+An item is the API's own message, without counters. Two items are compared as whole messages, so a field that is added
+to the API shows up as a difference until it is applied here.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable
+from typing import Generic, TypeVar
+
+from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata.policy_definitions import CLASSIC
+from raftmq.errors import Unimplemented
+from raftmq.mirror.connection import Connection
+from raftmq.mirror.findings import Kind
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
+
+Item = TypeVar("Item")
+
+
+class Definition(ABC, Generic[Item]):
+    """One kind of definition. Its methods raise RaftmqError."""
+
+    kind: Kind
+
+    @abstractmethod
+    async def export(self, cluster: Connection) -> dict[Hashable, Item]:
+        """Return the items that the caller may see, by their identity."""
+
+    @abstractmethod
+    async def apply(self, cluster: Connection, item: Item, present: Item | None) -> None:
+        """Create `item`, or make the item `present` equal to it."""
+
+    @abstractmethod
+    async def remove(self, cluster: Connection, item: Item) -> None: ...
+
+    @abstractmethod
+    def title(self, item: Item) -> str: ...
+
+    def prefix(self, item: Item) -> str | None:
+        """Return the prefix of the item's virtual host, or None if it belongs to the whole cluster."""
+        return None
+
+
+class VirtualHosts(Definition[admin_pb2.VirtualHost]):
+    kind = Kind.VIRTUAL_HOSTS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.VirtualHost]:
+        listed = await cluster.read(lambda node: node.admin.ListVirtualHosts, admin_pb2.ListVirtualHostsRequest())
+        for vhost in listed.virtual_hosts:
+            vhost.topics = vhost.exchanges = 0
+            vhost.default_queue_type = vhost.default_queue_type or CLASSIC
+        return {vhost.name: vhost for vhost in listed.virtual_hosts}
+
+    async def apply(
+        self, cluster: Connection, item: admin_pb2.VirtualHost, present: admin_pb2.VirtualHost | None
+    ) -> None:
+        if present is None:
+            request = admin_pb2.CreateVirtualHostRequest(name=item.name)
+            await cluster.write(lambda node: node.admin.CreateVirtualHost, request)
+        if present is not None or item.default_queue_type != CLASSIC:
+            altered = admin_pb2.AlterVirtualHostRequest(name=item.name, default_queue_type=item.default_queue_type)
+            await cluster.write(lambda node: node.admin.AlterVirtualHost, altered)
+
+    async def remove(self, cluster: Connection, item: admin_pb2.VirtualHost) -> None:
+        request = admin_pb2.DeleteVirtualHostRequest(name=item.name)  # not forced, so it keeps the copies of its topics
+        await cluster.write(lambda node: node.admin.DeleteVirtualHost, request)
+
+    def title(self, item: admin_pb2.VirtualHost) -> str:
+        return f"virtual host {item.name}"
+
+    def prefix(self, item: admin_pb2.VirtualHost) -> str:
+        return item.prefix
+
+
+class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
+    kind = Kind.EXCHANGES
+
+    async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.ExchangeInfo]:
+        request = exchanges_pb2.ListExchangesRequest(brief=True)
+        listed = await cluster.read(lambda node: node.exchanges.ListExchanges, request)
+        return {exchange.name: exchange for exchange in listed.exchanges}
+
+    async def apply(
+        self, cluster: Connection, item: exchanges_pb2.ExchangeInfo, present: exchanges_pb2.ExchangeInfo | None
+    ) -> None:
+        request = exchanges_pb2.DeclareExchangeRequest(
+            name=item.name, kind=item.kind, alternate_exchange=item.alternate_exchange, label=item.label, brief=True
+        )
+        if present is not None:
+            if (present.kind, present.alternate_exchange) == (item.kind, item.alternate_exchange):
+                request.replaced_label = present.label
+            else:  # Neither can be altered. The next pass restores the bindings.
+                await self.remove(cluster, present)
+        await cluster.write(lambda node: node.exchanges.DeclareExchange, request)
+
+    async def remove(self, cluster: Connection, item: exchanges_pb2.ExchangeInfo) -> None:
+        request = exchanges_pb2.DeleteExchangeRequest(name=item.name, force=True)
+        await cluster.write(lambda node: node.exchanges.DeleteExchange, request)
+
+    def title(self, item: exchanges_pb2.ExchangeInfo) -> str:
+        return f"exchange {item.name}"
+
+    def prefix(self, item: exchanges_pb2.ExchangeInfo) -> str:
+        return prefix_of(item.name)
+
+
+class Bindings(Definition[exchanges_pb2.BindRequest]):
+    """The bindings of all exchanges, which include SNS subscriptions."""
+
+    kind = Kind.BINDINGS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.BindRequest]:
+        listed = await cluster.read(lambda node: node.exchanges.ListExchanges, exchanges_pb2.ListExchangesRequest())
+        found: dict[Hashable, exchanges_pb2.BindRequest] = {}
+        for exchange in listed.exchanges:
+            for binding in exchange.bindings:
+                binding.headers.sort(key=lambda header: header.name)
+                item = exchanges_pb2.BindRequest(exchange=exchange.name, binding=binding, brief=True)
+                found[item.SerializeToString(deterministic=True)] = item
+        return found
+
+    async def apply(
+        self, cluster: Connection, item: exchanges_pb2.BindRequest, present: exchanges_pb2.BindRequest | None
+    ) -> None:
+        await cluster.write(lambda node: node.exchanges.Bind, item)
+
+    async def remove(self, cluster: Connection, item: exchanges_pb2.BindRequest) -> None:
+        request = exchanges_pb2.UnbindRequest(exchange=item.exchange, binding=item.binding, brief=True)
+        await cluster.write(lambda node: node.exchanges.Unbind, request)
+
+    def title(self, item: exchanges_pb2.BindRequest) -> str:
+        key = f" with the key {item.binding.routing_key!r}" if item.binding.routing_key else ""
+        return f"the binding from {item.exchange} to {item.binding.topic or item.binding.exchange}{key}"
+
+    def prefix(self, item: exchanges_pb2.BindRequest) -> str:
+        return prefix_of(item.exchange)
+
+
+class Policies(Definition[admin_pb2.Policy]):
+    kind = Kind.POLICIES
+
+    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Policy]:
+        listed = await cluster.read(lambda node: node.admin.ListPolicies, admin_pb2.ListPoliciesRequest())
+        return {(self.prefix(policy), policy.name, policy.is_operator): policy for policy in listed.policies}
+
+    async def apply(self, cluster: Connection, item: admin_pb2.Policy, present: admin_pb2.Policy | None) -> None:
+        await cluster.write(lambda node: node.admin.SetPolicy, admin_pb2.SetPolicyRequest(policy=item))
+
+    async def remove(self, cluster: Connection, item: admin_pb2.Policy) -> None:
+        request = admin_pb2.DeletePolicyRequest(vhost=item.vhost, name=item.name, is_operator=item.is_operator)
+        await cluster.write(lambda node: node.admin.DeletePolicy, request)
+
+    def title(self, item: admin_pb2.Policy) -> str:
+        noun = "operator policy" if item.is_operator else "policy"
+        return f"{noun} {item.name} of virtual host {VirtualHost(item.vhost).name}"
+
+    def prefix(self, item: admin_pb2.Policy) -> str:
+        return VirtualHost(item.vhost).prefix
+
+
+class Users(Definition[access_pb2.User]):
+    """The users that have a password, with its verifiers."""
+
+    kind = Kind.USERS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, access_pb2.User]:
+        request = access_pb2.ListUsersRequest(include_verifiers=True)
+        listed = await cluster.read(lambda node: node.access.ListUsers, request)
+        if listed.users and not listed.has_verifiers:
+            raise Unimplemented("the cluster is too old to export passwords: upgrade all of its nodes")
+        for user in listed.users:
+            user.verifiers.sort(key=lambda verifier: verifier.mechanism)
+        return {user.name: user for user in listed.users if user.verifiers}
+
+    async def apply(self, cluster: Connection, item: access_pb2.User, present: access_pb2.User | None) -> None:
+        if len(item.verifiers) == len(item.scram_credentials):
+            kept = {verifier.mechanism for verifier in item.verifiers}
+            dropped = [one.mechanism for one in (present or item).scram_credentials if one.mechanism not in kept]
+            altered = access_pb2.AlterScramCredentialsRequest(
+                name=item.name, verifiers=item.verifiers, deleted_mechanisms=dropped
+            )
+            await cluster.write(lambda node: node.access.AlterScramCredentials, altered)
+        else:  # A password hash from RabbitMQ is no SCRAM credential.
+            request = access_pb2.SetUserRequest(name=item.name, verifiers=item.verifiers, replace=present is not None)
+            await cluster.write(lambda node: node.access.SetUser, request)
+
+    async def remove(self, cluster: Connection, item: access_pb2.User) -> None:
+        await cluster.write(lambda node: node.access.DeleteUser, access_pb2.DeleteUserRequest(name=item.name))
+
+    def title(self, item: access_pb2.User) -> str:
+        return f"user {item.name}"
+
+
+class Acls(Definition[rules_pb2.AccessRule]):
+    kind = Kind.ACLS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, rules_pb2.AccessRule]:
+        request = rules_pb2.ListRulesRequest(include_bindings=True)
+        listed = await cluster.read(lambda node: node.access.ListRules, request)
+        return {(rule.user, rule.resource, rule.name): rule for rule in listed.rules}
+
+    async def apply(
+        self, cluster: Connection, item: rules_pb2.AccessRule, present: rules_pb2.AccessRule | None
+    ) -> None:
+        await cluster.write(lambda node: node.access.AddRules, rules_pb2.AddRulesRequest(rules=[item]))
+        if present is not None:
+            surplus = rules_pb2.AccessRule(user=item.user, resource=item.resource, name=item.name)
+            surplus.allow.extend(operation for operation in present.allow if operation not in item.allow)
+            surplus.deny.extend(operation for operation in present.deny if operation not in item.deny)
+            if surplus.allow or surplus.deny:
+                await self.remove(cluster, surplus)
+
+    async def remove(self, cluster: Connection, item: rules_pb2.AccessRule) -> None:
+        await cluster.write(lambda node: node.access.RemoveRules, rules_pb2.RemoveRulesRequest(rules=[item]))
+
+    def title(self, item: rules_pb2.AccessRule) -> str:
+        resource = rules_pb2.ResourceKind.Name(item.resource).removeprefix("RESOURCE_KIND_").lower()
+        return f"the ACL for {item.user} on {resource} {item.name}"
+
+
+class Quotas(Definition[admin_pb2.Quota]):
+    kind = Kind.QUOTAS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Quota]:
+        listed = await cluster.read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest())
+        return {quota.client_id: quota for quota in listed.quotas}
+
+    async def apply(self, cluster: Connection, item: admin_pb2.Quota, present: admin_pb2.Quota | None) -> None:
+        await cluster.write(lambda node: node.admin.SetQuota, admin_pb2.SetQuotaRequest(quota=item))
+
+    async def remove(self, cluster: Connection, item: admin_pb2.Quota) -> None:
+        await cluster.write(lambda node: node.admin.DeleteQuota, admin_pb2.DeleteQuotaRequest(client_id=item.client_id))
+
+    def title(self, item: admin_pb2.Quota) -> str:
+        return f"the quota of client {item.client_id}" if item.client_id else "the default quota"

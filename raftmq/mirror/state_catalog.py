@@ -1,0 +1,181 @@
+"""Lists every kind of state that a cluster replicates, and says what a mirror does with it.
+
+A test fails if a field of the cluster metadata, or a kind of row of a state machine, is missing here. So a new feature
+must decide how a standby gets it, or name the limit that every promotion then prints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from raftmq.mirror import definitions
+from raftmq.mirror.definitions import Definition
+from raftmq.mirror.findings import Finding, Kind
+
+
+@dataclass(frozen=True)
+class State:
+    """A kind of state that clients can observe."""
+
+    kind: Kind
+    stored_in: str
+    """The fields and row kinds that hold it, separated by spaces."""
+    definition: Definition[Any] | None = None
+    """Exports and applies it. ``definition_sync`` compares it."""
+    copied_by: str = ""
+    """Otherwise, the module of this package that copies it."""
+    compared_by: str = ""
+    """The module of this package that reports its differences."""
+    is_optional: bool = False
+    """Whether it is copied only with ``--include``."""
+    limit: str = ""
+    """What is not copied or compared, for users."""
+    applies_to_kafka: bool = False
+    """Whether a Kafka source has the limit too."""
+
+
+STATES = (
+    State(
+        Kind.TOPICS,
+        "MetadataImage.topics TopicRecord.name TopicRecord.partitions PartitionRecord.partition StateKind.APPLIED "
+        "StateKind.QUEUE_HELD",
+        copied_by="partition_copier",
+        compared_by="runner",
+    ),
+    State(
+        Kind.SETTINGS,
+        "TopicRecord.settings TopicRecord.replication_factor",
+        copied_by="topic_sync",
+        compared_by="topic_sync",
+        limit="The replication factor, min_in_sync_replicas, unused_ms and LogAppendTime are not copied.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.QUEUE_GROUPS,
+        "MetadataImage.queue_groups QueueGroupRecord.name QueueGroupRecord.settings StateKind.QUEUE_GROUP",
+        copied_by="topic_sync",
+        compared_by="topic_sync",
+        limit="Transient AMQP queues are not copied, and neither are their bindings.",
+    ),
+    State(
+        Kind.OFFSETS,
+        "StateKind.CONSUMER_GROUP StateKind.COMMITTED_OFFSET",
+        copied_by="offset_sync",
+        compared_by="offset_sync",
+        limit="A committed offset that is deleted in the source stays in the copy.",
+        applies_to_kafka=True,
+    ),
+    State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", compared_by="topic_sync"),
+    State(Kind.DEAD_LETTERS, "StateKind.QUEUE_PARKED", compared_by="topic_sync"),
+    State(
+        Kind.VIRTUAL_HOSTS,
+        "MetadataImage.virtual_hosts MetadataImage.virtual_host_settings",
+        definitions.VirtualHosts(),
+    ),
+    State(
+        Kind.EXCHANGES,
+        "MetadataImage.exchanges ExchangeRecord.name ExchangeRecord.kind ExchangeRecord.alternate ExchangeRecord.label",
+        definitions.Exchanges(),
+    ),
+    State(Kind.BINDINGS, "ExchangeRecord.bindings", definitions.Bindings()),
+    State(Kind.POLICIES, "MetadataImage.policies", definitions.Policies()),
+    State(
+        Kind.USERS,
+        "MetadataImage.users Users.by_name",
+        definitions.Users(),
+        is_optional=True,
+        limit="Users and their passwords are not copied.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.ACLS,
+        "MetadataImage.rules",
+        definitions.Acls(),
+        is_optional=True,
+        limit="ACLs are not copied.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.QUOTAS,
+        "MetadataImage.quotas",
+        definitions.Quotas(),
+        is_optional=True,
+        limit="Quotas are not copied.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.SECRETS,
+        "Users.secret Users.keys Users.ended Users.seals_since_ms",
+        limit="Access keys and sessions are not copied. A secured cluster trusts the senders, SQS ids and dead-letter "
+        "origins of copied messages only if the source had signed them, and an administrator ran the mirror.",
+    ),
+    State(
+        Kind.APPEND_TIMES,
+        "PartitionRecord.added_ms",
+        limit="Retention, TTLs and queue delays count from the time of copying. The times at which partitions were "
+        "added are not copied.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.DELIVERIES,
+        "StateKind.QUEUE_LEASE StateKind.QUEUE_RECORDS",
+        limit="Delivery counts and retry delays are not copied, and messages in flight are delivered again. "
+        "A message that was not sent through SQS gets a new SQS MessageId.",
+    ),
+    State(
+        Kind.DEDUPLICATION,
+        "StateKind.PRODUCER StateKind.MESSAGE_ID StateKind.QUEUE_PROCESSED",
+        limit="Producer ids, deduplication ids and processed keys are not copied, so a retry may create a duplicate.",
+        applies_to_kafka=True,
+    ),
+    State(
+        Kind.TRANSACTIONS,
+        "StateKind.TRANSACTION StateKind.PENDING_OFFSETS StateKind.ABORTED",
+        limit="Open and aborted transactions are not copied.",
+        applies_to_kafka=True,
+    ),
+)
+"""In the order in which definitions must be applied."""
+
+KAFKA_STATES = (State(Kind.SHARE_GROUPS, "", limit="Share groups and the metadata of offsets are not copied."),)
+
+LOCAL: Mapping[str, str] = {
+    "It describes the cluster's own nodes, and where its replicas are.": (
+        "MetadataImage.nodes MetadataImage.groups MetadataImage.cluster_version MetadataImage.operations "
+        "MetadataImage.removed PartitionRecord.group PartitionRecord.replicas PartitionRecord.move "
+        "PartitionRecord.moves TopicRecord.kind TopicRecord.mirror_source"
+    ),
+    "It is an id or a counter that each cluster assigns itself.": (
+        "MetadataImage.version MetadataImage.next_group_id MetadataImage.next_topic_id MetadataImage.next_producer_id "
+        "MetadataImage.next_operation_id MetadataImage.next_queue_group_id TopicRecord.topic_id TopicRecord.version "
+        "QueueGroupRecord.id QueueGroupRecord.topic_id QueueGroupRecord.version Users.newest_version "
+        "ExchangeRecord.incarnation"
+    ),
+    "It is derived from other state.": (
+        "MetadataImage.topic_names MetadataImage.loads MetadataImage.queue_groups_by_topic MetadataImage.ways "
+        "MetadataImage.binding_count MetadataImage.ranked_policies TopicRecord.policy ExchangeRecord.policy "
+        "QueueGroupRecord.overridden StateKind.METADATA"
+    ),
+    "It decides where a queue group starts, and the mirror sets the position itself.": "QueueGroupRecord.added_from",
+}
+"""The state that a standby does not need, by the reason for that."""
+
+OPTIONAL = tuple(state.kind for state in STATES if state.is_optional)
+
+
+def copied_definitions(included: Collection[str]) -> list[Definition[Any]]:
+    """Return the definitions to copy, given the optional kinds that the operator has chosen."""
+    return [one.definition for one in STATES if one.definition and (not one.is_optional or one.kind in included)]
+
+
+def limits(included: Collection[str], *, is_kafka: bool) -> list[Finding]:
+    """Return the limits that a mirror has whatever its topics are."""
+    states = [*(one for one in STATES if one.applies_to_kafka), *KAFKA_STATES] if is_kafka else STATES
+    return [Finding(one.kind, is_limit=True) for one in states if one.limit and one.kind not in included]
+
+
+def explain(finding: Finding) -> str:
+    texts: dict[str, str] = {state.kind: state.limit for state in (*STATES, *KAFKA_STATES)}
+    return finding.text or texts.get(finding.kind) or "This is not copied."

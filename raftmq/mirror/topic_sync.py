@@ -1,0 +1,184 @@
+"""Copies the settings, queue groups and queue positions of one topic, and reports its progress and its differences."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from raftmq.common.health.types import TopicDescription
+from raftmq.errors import (
+    InvalidArgument,
+    MirrorFenced,
+    NotFound,
+    PreconditionFailed,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownQueueGroup,
+)
+from raftmq.mirror.destination import Destination
+from raftmq.mirror.findings import Finding, Kind, to_wire
+from raftmq.mirror.partition_copier import PartitionCopier
+from raftmq.mirror.rpc_helpers import for_each, is_transient
+from raftmq.mirror.source import Bounds, QueuePosition, Source, SourceTopic
+from raftmq.settings import QueueSettings
+
+
+@dataclass(slots=True)
+class MirroredTopic:
+    """A topic that is being copied."""
+
+    source: SourceTopic
+    topic: TopicDescription
+    copiers: list[PartitionCopier] = field(default_factory=list)
+    tasks: list[asyncio.Task[None]] = field(default_factory=list)
+    queue_groups: set[str] = field(default_factory=set)
+    """The queue groups that have been copied."""
+    deleted_before: dict[int, int] = field(default_factory=dict)
+    """The log start offsets that have been copied, by partition."""
+    findings: list[Finding] | None = None
+    """The differences in its settings and queue groups, or None if this pass could not compare them."""
+
+
+class TopicSync:
+    def __init__(self, source: Source, destination: Destination) -> None:
+        self._source = source
+        self._destination = destination
+
+    # -- settings and queue groups -----------------------------------------------------------------------------------
+
+    async def copy_settings(self, mirrored: MirroredTopic, present: Mapping[str, QueueSettings]) -> None:
+        """Copy a topic's settings and queue groups. `present` has the queue groups of the copy."""
+        name, wanted = mirrored.topic.name, mirrored.source.queue_groups
+        mirrored.findings, findings = None, list(mirrored.source.findings)
+        try:
+            await self._destination.alter(mirrored.topic, mirrored.source)
+        except UnexpectedVersion:
+            return  # the next pass sees the change
+        except (InvalidArgument, PreconditionFailed) as error:
+            if len(mirrored.topic.partitions) < mirrored.source.partitions:
+                kind, what = Kind.TOPICS, "new partitions"
+            else:
+                kind, what = Kind.SETTINGS, "settings"
+            findings.append(Finding(kind, f"the {what} of topic {name} cannot be copied: {error.message}", name))
+        for group in sorted(present.keys() - wanted.keys()):
+            if group in mirrored.queue_groups:
+                with suppress(UnknownQueueGroup):
+                    await self._destination.client.queues.delete_group(name, group)
+            else:
+                text = f"queue group {group} of topic {name} exists only in this cluster"
+                findings.append(Finding(Kind.QUEUE_GROUPS, text, name, group, is_limit=True))
+        mirrored.queue_groups &= wanted.keys()
+        for group, settings in wanted.items():
+            # A group that began at the end of the copy would lose messages if the source failed before the next report.
+            try:
+                problem = await self._set_queue_group(
+                    name, group, replace(settings, start="earliest"), present.get(group)
+                )
+                mirrored.queue_groups.add(group)
+            except RaftmqError as error:
+                if is_transient(error):
+                    raise
+                problem = f"cannot be copied: {error.message}"
+            if problem:
+                findings.append(
+                    Finding(Kind.QUEUE_GROUPS, f"queue group {group} of topic {name} {problem}", name, group)
+                )
+        mirrored.findings = findings
+
+    async def _set_queue_group(
+        self, topic: str, group: str, settings: QueueSettings, present: QueueSettings | None
+    ) -> str:
+        """Create or alter a queue group in the destination, and return how it still differs, if it does.
+
+        If its dead-letter topic or exchange does not exist there, the queue is set to keep its dead letters itself.
+        """
+        if settings == present:
+            return ""
+        queues = self._destination.client.queues
+        try:
+            await queues.set_group(topic, group, settings)
+        except (NotFound, InvalidArgument) as error:
+            if not settings.has_dead_letters:
+                raise
+            parking = replace(
+                settings,
+                dead_letter_topic="",
+                dead_letter_exchange="",
+                dead_letter_routing_key="",
+                dead_letter_remove=False,
+            )
+            if parking != present:
+                await queues.set_group(topic, group, parking)
+            return f"has no dead-letter target here: {error.message}"
+        return ""
+
+    # -- reports -----------------------------------------------------------------------------------------------------
+
+    async def report(self, mirrored: MirroredTopic, failed_groups: int, shared: Sequence[Finding]) -> None:
+        """Report a topic's progress with its own findings and the `shared` ones.
+
+        A topic that was not compared or lacks partitions is not reported, because a promotion would conclude that
+        everything is copied.
+        """
+        if mirrored.findings is None or len(mirrored.copiers) < mirrored.source.partitions:
+            return
+        if not all(copier.has_started for copier in mirrored.copiers):
+            return  # a copier may still need the previous report, to tell whether records were lost
+        numbers = range(len(mirrored.copiers))
+        positions = await self._source.queue_positions(mirrored.source)
+        bounds = await self._source.bounds(mirrored.source, numbers)
+        findings = [*mirrored.findings, *_queue_differences(mirrored.topic.name, positions), *shared]
+
+        async def report(number: int) -> None:
+            offsets = {group: position.offset for group, position in positions.get(number, {}).items()}
+            with suppress(MirrorFenced):
+                await self._report_partition(mirrored, number, bounds[number], offsets, failed_groups, findings)
+
+        await for_each(numbers, report)
+
+    async def _report_partition(
+        self,
+        mirrored: MirroredTopic,
+        number: int,
+        bounds: Bounds,
+        positions: Mapping[str, int],
+        failed_groups: int,
+        findings: Sequence[Finding],
+    ) -> None:
+        """Report a source partition's end offset, and the first unacknowledged offset of each of its queues, to the
+        destination cluster. Then delete the copied records that the source has deleted.
+
+        A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
+        trimmed past the first of them.
+        """
+        copier, topic = mirrored.copiers[number], mirrored.topic
+        copier.source_end = bounds.end
+        known = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
+        comparison = to_wire(findings) if number == 0 else None
+        with suppress(UnknownQueueGroup):  # the partition's leader does not know a new group yet
+            await self._destination.report(topic, number, bounds.end, known, failed_groups, comparison)
+            start = min(bounds.start, copier.position or 0, *positions.values())
+            if start > mirrored.deleted_before.get(number, 0):
+                with suppress(PreconditionFailed):  # a queue group that exists only here still needs the records
+                    await self._destination.client.admin.delete_records(topic.name, {number: start})
+                    mirrored.deleted_before[number] = start
+
+
+def _queue_differences(topic: str, positions: Mapping[int, Mapping[str, QueuePosition]]) -> Iterator[Finding]:
+    """Count the messages that the copy would deliver although the source would not. A queue of the copy continues at
+    the source's first unfinished message, and treats all later ones as ready.
+    """
+    for group in {group for partition in positions.values() for group in partition}:
+        found = [partition[group] for partition in positions.values() if group in partition]
+        queue = f"queue group {group} of topic {topic}"
+        if finished := sum(position.finished_later for position in found):
+            text = (
+                f"{queue} would deliver finished messages again (up to {finished:,}), because they follow one that is "
+                "scheduled, in flight or dead-lettered"
+            )
+            yield Finding(Kind.ACKNOWLEDGEMENTS, text, topic, group)
+        if parked := sum(position.dead_letters for position in found):
+            text = f"{queue} would deliver its dead letters ({parked:,}) again: redrive or drop them in the source"
+            yield Finding(Kind.DEAD_LETTERS, text, topic, group)

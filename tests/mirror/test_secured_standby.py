@@ -1,0 +1,124 @@
+"""A mirror between two secured nodes carries seals over, and copies users only on request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import pytest_asyncio
+
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.client import connect
+from raftmq.client.client import Client
+from raftmq.config import load
+from raftmq.core.records.header_signatures import AMQP_SEAL
+from raftmq.errors import PermissionDenied
+from raftmq.mirror.connection import Connection
+from raftmq.mirror.definitions import Users
+from raftmq.mirror.findings import Kind
+from raftmq.testing.history.cluster_launcher import started
+from raftmq.v1 import mirrors_pb2, types_pb2
+from tests.integration.clusters import free_ports
+from tests.support.cli.subprocesses import run
+from tests.support.mirrors import differences, mirroring
+
+pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+
+CONFIG = """
+cluster: {}
+tls: {{client_certificates: false}}
+console: false
+permissions: {{administrators: [admin]}}
+limits: {{free_space_bytes: 0}}
+nodes:
+  - {{id: 1, host: 127.0.0.1, client_port: {}, peer_port: {}, http_port: {}, data: n1}}
+"""
+PASSWORD = "the right password"
+
+
+class Side(NamedTuple):
+    admin: Client
+    address: str
+    folder: Path
+
+    def login(self, user: str, password: str = PASSWORD) -> Client:
+        return connect(self.address, tls=self.folder / "certs/ca.pem", user=user, password=password)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def sides(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[Side]]:
+    """Both clusters have the user "reader", who may read all topics and describe the cluster."""
+
+    async def start(name: str, ports: list[int]) -> Side:
+        (file := tmp_path_factory.mktemp(name) / "cluster.yml").write_text(CONFIG.format(name, *ports))
+        await run(file.parent, "certs", "create")
+        cluster = await stack.enter_async_context(started(LocalCluster(load(file), config_file=file)))
+        admin = await stack.enter_async_context(connect(cluster.bootstrap, tls=file.parent / "certs/admin.pem"))
+        await admin.users.add("reader", PASSWORD)
+        await run(file.parent, "acl", "allow", "reader", "read", "--topic", "*")
+        await run(file.parent, "acl", "allow", "reader", "describe", "--cluster")
+        return Side(admin, cluster.bootstrap, file.parent)
+
+    ports = list(free_ports(6))
+    async with AsyncExitStack() as stack:
+        yield list(await asyncio.gather(start("east", ports[:3]), start("west", ports[3:])))
+
+
+async def sign(client: Client, record: types_pb2.Record) -> bytes:
+    request = mirrors_pb2.SignRecordsRequest(records=[record], seals=[{"name": AMQP_SEAL}])
+    return (await Connection(client).read(lambda node: node.mirrors.SignRecords, request)).seals[0].value
+
+
+async def test_valid_seals_are_renewed_and_forged_ones_are_not(sides: list[Side]) -> None:
+    east, west = (side.admin for side in sides)
+    record = types_pb2.Record(value=b"signed")
+    await east.admin.create_topic("sealed", partitions=1)
+    seal = await sign(east, record)
+    async with east.producer("sealed") as producer:
+        for value in (b"forged", b"signed"):
+            await producer.send(value, headers=[(AMQP_SEAL, seal)])
+    for _ in range(2):  # A restart compares the last record with the source's.
+        async with mirroring(east, west, "sealed"):
+            assert await differences(west, "sealed") == []
+    async with west.consumer("sealed", start="earliest", until="high_watermark") as consumer:
+        assert [dict(one.headers)[AMQP_SEAL] async for one in consumer] == [seal, await sign(west, record)]
+
+
+async def test_only_administrators_get_seals_and_password_verifiers(sides: list[Side]) -> None:
+    async with sides[0].login("reader") as reader:
+        assert await reader.users.list()
+        with pytest.raises(PermissionDenied):
+            await sign(reader, types_pb2.Record())
+        with pytest.raises(PermissionDenied):
+            await Users().export(Connection(reader))
+
+
+async def test_users_are_copied_with_their_passwords_only_on_request(sides: list[Side]) -> None:
+    east, west = (side.admin for side in sides)
+    await east.admin.create_topic("logins", partitions=1)
+    await east.users.add("shop", "the first password")
+    async with mirroring(east, west, "logins"):
+        assert await differences(west, "logins") == []
+    assert "shop" not in await Users().export(Connection(west))
+    async with mirroring(east, west, "logins", include=[Kind.USERS]):
+        assert await differences(west, "logins") == []
+        await east.users.set_password("shop", PASSWORD)
+        assert await differences(west, "logins") == []
+    async with sides[1].login("shop") as shop:
+        assert await Connection(shop).user() == "shop"
+
+
+async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides: list[Side]) -> None:
+    east, west = (side.admin for side in sides)
+    await east.admin.create_topic("queue", partitions=1, amqp_settings="{}")
+    await east.exchanges.declare("shop", "fanout")
+    await east.exchanges.bind("shop", topic="queue")
+    async with mirroring(east, west, "queue"):
+        assert await differences(west, "queue") == []
+    async with sides[0].login("reader") as reader, mirroring(reader, west, "queue"):
+        assert await differences(west, "queue") == [Kind.BINDINGS, Kind.EXCHANGES]
+    assert (await west.exchanges.trace("shop")).topics == ("queue",)
