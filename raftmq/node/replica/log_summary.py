@@ -21,7 +21,7 @@ from raftmq.node.replica.log import Extent, Extents
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 
 SUMMARY_EVERY_ENTRIES = 128
-"""A summary takes about 5 kB, and reading so many entries at a start about a millisecond."""
+"""A summary takes about 5 kB, and reading this many entries at a start about a millisecond."""
 _FORMAT = 1
 
 TermRuns = list[tuple[Term, LogIndex]]

@@ -30,7 +30,7 @@ from raftmq.node.storage.row_codec import OffsetRow, decode_offset
 T = TypeVar("T")
 
 _ENTRIES_PER_TURN = 64
-"""A background read releases the GIL after so many entries. Otherwise the event loop would wait 5 ms for it."""
+"""A background read releases the GIL after this many entries. Otherwise the event loop would wait 5 ms for it."""
 
 
 class StoredLogs:
