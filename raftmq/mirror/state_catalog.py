@@ -40,7 +40,7 @@ STATES = (
     State(
         Kind.TOPICS,
         "MetadataImage.topics TopicRecord.name TopicRecord.partitions PartitionRecord.partition StateKind.APPLIED "
-        "StateKind.QUEUE_HELD",
+        "StateKind.QUEUE_HELD StateKind.QUEUE_HELD_PAGE",
         copied_by="partition_copier",
         compared_by="runner",
     ),
@@ -68,7 +68,7 @@ STATES = (
         applies_to_kafka=True,
     ),
     State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", compared_by="topic_sync"),
-    State(Kind.DEAD_LETTERS, "StateKind.QUEUE_PARKED", compared_by="topic_sync"),
+    State(Kind.DEAD_LETTERS, "StateKind.QUEUE_PARKED StateKind.QUEUE_PARKED_PAGE", compared_by="topic_sync"),
     State(
         Kind.VIRTUAL_HOSTS,
         "MetadataImage.virtual_hosts MetadataImage.virtual_host_settings",
@@ -126,7 +126,7 @@ STATES = (
     ),
     State(
         Kind.DEDUPLICATION,
-        "StateKind.PRODUCER StateKind.MESSAGE_ID StateKind.QUEUE_PROCESSED",
+        "StateKind.PRODUCER StateKind.MESSAGE_ID StateKind.MESSAGE_ID_PAGE StateKind.QUEUE_PROCESSED",
         limit="Producer ids, deduplication ids and processed keys are not copied, so a retry may create a duplicate.",
         applies_to_kafka=True,
     ),
