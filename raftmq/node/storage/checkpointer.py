@@ -26,7 +26,7 @@ from raftmq.node.storage.segments.mover import Mover, Step
 MIB = 1 << 20
 CHECK_EVERY_S = 1.0
 PASSES_MAX = 4
-"""A checkpoint also moves what arrived during its previous pass, until little is left or it has made this many passes."""
+"""A checkpoint also moves what arrived during its previous pass, until little is left or after this many passes."""
 LITTLE_BYTES = MIB
 """Less than this is worth neither another pass nor a flush."""
 UNEXPLAINED_BYTES = 64 * MIB
@@ -34,8 +34,8 @@ UNEXPLAINED_BYTES = 64 * MIB
 RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR = 20.0, 10
 """A compaction is followed by this pause, or by this many times its own duration if that is longer."""
 MIGRATION_STEP_BYTES, MIGRATION_STEPS = 256 * MIB, 20
-"""A migration returns the space of the old copies after this many bytes or, if the database is large, in this many steps.
-This is the spare space that it needs."""
+"""A migration returns the space of the old copies after this many bytes or, if the database is large, in this many
+steps. This is the spare space that it needs."""
 
 _log = structlog.get_logger(__name__)
 
