@@ -10,7 +10,8 @@ an earlier one worse:
 No move puts two replicas of a partition on one host.
 
 So the search terminates, and planning again after the plan is applied finds nothing to move. To even out disk usage, it
-moves replicas whose size is close to the difference. To even out the number of replicas, it moves the smallest ones.
+moves replicas whose size is close to the difference. To even out the number of replicas, it moves the smallest ones
+of the topics that the two nodes share least evenly, so that a new node gets a part of every topic.
 
 **Leadership** costs traffic, not disk space. Preferred leaders are chosen last, so that nodes lead equally many
 partitions and busy partitions are led by different nodes.
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
@@ -127,7 +128,12 @@ class _Draft:
         """The replicas on each node that may be moved, with their sizes, ascending."""
         self._count = Counter(dict.fromkeys(nodes, 0))
         self._bytes = Counter(dict.fromkeys(nodes, 0))
-        for _, partition in sorted(image.partitions(), key=lambda pair: pair[1].group):
+        self._topic_of: dict[GroupId, int] = {}
+        self._shares: dict[NodeId, Counter[int]] = {number: Counter() for number in nodes}
+        """How many replicas of each topic a node holds."""
+        self._divisible = [topic.topic_id for topic in image.topics.values() if len(topic.partitions) > 1]
+        for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group):
+            self._topic_of[partition.group] = topic.topic_id
             self._take(partition, in_sync.get(partition.group, ()))
         self._measure_disks(measured.free)
 
@@ -138,6 +144,7 @@ class _Draft:
             if replica.node in self._held:
                 self._count[replica.node] += 1
                 self._bytes[replica.node] += size
+                self._shares[replica.node][self._topic_of[group]] += 1
         leaving = movable(partition, in_sync)
         if not leaving or any(self.disks.get(replica.node) != replica for replica in replicas):
             self.led.append((group, replicas[0].node))
@@ -241,14 +248,25 @@ class _Draft:
             if self._count[source] - self._count[target] < 2:
                 break  # the remaining pairs differ even less
             before = self._excess(source, 0) + self._excess(target, 0)
-            for size, group in self._held[source]:
-                if not self._may_move(size, group, source, target):
-                    continue
-                if self._excess(source, -size) + self._excess(target, size) > before:
-                    break  # larger replicas would make it worse still
-                self._move(size, group, source, target)
-                return True
+            for candidates in self._by_topic_share(source, target):
+                for size, group in candidates:
+                    if not self._may_move(size, group, source, target):
+                        continue
+                    if self._excess(source, -size) + self._excess(target, size) > before:
+                        break  # larger replicas would make it worse still
+                    self._move(size, group, source, target)
+                    return True
         return False
+
+    def _by_topic_share(self, source: NodeId, target: NodeId) -> Iterator[Iterable[tuple[int, GroupId]]]:
+        """Yield the replicas on `source` whose move spreads their topic better, then those whose move does not spread
+        it worse, and then all. Each selection is ascending in size.
+        """
+        held, topic_of, here, there = self._held[source], self._topic_of, self._shares[source], self._shares[target]
+        if crowded := {topic for topic in self._divisible if here[topic] - there[topic] >= 2}:
+            yield (item for item in held if topic_of[item[1]] in crowded)
+        yield (item for item in held if here[topic_of[item[1]]] > there[topic_of[item[1]]])
+        yield held
 
     # -- parts ---------------------------------------------------------------------------------------------------------
 
@@ -294,6 +312,8 @@ class _Draft:
         for totals, amount in ((self._count, 1), (self._bytes, size)):
             totals[source] -= amount
             totals[target] += amount
+        self._shares[source][self._topic_of[group]] -= 1
+        self._shares[target][self._topic_of[group]] += 1
 
     # -- the result ----------------------------------------------------------------------------------------------------
 

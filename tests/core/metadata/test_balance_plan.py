@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -63,6 +64,21 @@ def test_a_new_node_gets_its_share_and_no_replica_moves_between_the_others() -> 
     assert counts(after) == {1: 6, 2: 6, 3: 6, 4: 6}
     assert leaders(after) == {1: 2, 2: 2, 3: 2, 4: 2}
     assert plan(after) == BALANCED
+
+
+@pytest.mark.parametrize("busy_size", [0, 1 << 20])
+@pytest.mark.parametrize("others", [{"offsets": 16}, {f"queue-{number}": 1 for number in range(30)}])
+@pytest.mark.parametrize("others_size", [0, 1 << 10])
+def test_a_new_node_gets_a_part_of_every_topic(busy_size, others, others_size) -> None:
+    image = topic(cluster("", ""), "orders", *[(1,)] * 6)
+    busy = {partition.group for _, partition in image.partitions()}
+    for name, partitions in others.items():
+        image = topic(image, name, *[(1,)] * partitions)
+    measured = Measurements({group: busy_size if group in busy else others_size for group in image.groups}, {}, {})
+    planned = plan(image, measured)
+    assert sum(move.group in busy for move in planned.moves) == 3
+    assert len(planned.moves) == (6 + sum(others.values())) // 2
+    assert plan(carried_out(image, planned), measured) == BALANCED
 
 
 def test_a_drained_node_and_a_dead_one_get_nothing_and_lose_nothing() -> None:
