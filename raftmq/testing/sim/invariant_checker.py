@@ -197,12 +197,16 @@ class Checker:
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 
     def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
-        """Find the entries that were removed or appended since `before`, by comparing the log's running checksums."""
+        """Find the entries that were removed or appended since `before`, by comparing the log's running checksums.
+
+        An entry can be replaced and leave the cache between two observations. Its term then shows that.
+        """
         group, chains, terms = sight.group, sight.chains, sight.terms
         kept = min(before.last, sight.last)
         while kept > 0:
             entry = group.entry(LogIndex(kept))
-            if entry is None or entry.chain == chains[kept]:
+            is_kept = entry.chain == chains[kept] if entry else group.node.term_at(kept) in (None, terms[kept])
+            if is_kept:
                 break
             kept = LogIndex(kept - 1)
         if kept < before.last:
