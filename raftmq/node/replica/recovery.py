@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from random import Random
@@ -91,17 +92,25 @@ class ReplicaOpener:
             applied_index=machine.applied_index,
             suspect=row.suspect,
         )
-        owner, opened = self.owner, list[Replica]()
+        owner = self.owner
+
+        def replica() -> Replica:
+            found = reference()
+            assert found is not None, "only its replica drives a Raft node"
+            return found
+
         node = RaftNode(
             self.config, owner.me, restored, self.rng, self.now,
-            last_contact=lambda member: owner.heartbeats.last_contact(opened[0], member),
-            campaign_allowed=lambda: owner.campaign_allowed(opened[0]),
+            last_contact=lambda member: owner.heartbeats.last_contact(replica(), member),
+            campaign_allowed=lambda: owner.campaign_allowed(replica()),
             adaptive_timeout=owner.adaptive_timeout.with_leader,
             is_dead=owner.heartbeats.is_dead,
             unread_since=owner.adaptive_timeout.unread_since,
         )  # fmt: skip
-        opened.append(Replica(row, node, machine, self.store, log, segment, owner))
-        return opened[0]
+        opened = Replica(row, node, machine, self.store, log, segment, owner)
+        # A cycle would keep a removed replica's state forever: the collector skips what was loaded at the start.
+        reference = weakref.ref(opened)
+        return opened
 
 
 def _compacted_segment(row: ReplicaRow, store: Store) -> SegmentRow | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Iterator
 
 import pytest
@@ -14,6 +16,7 @@ from raftmq.core.partition.queues.held_records import held_key
 from raftmq.errors import DataLoss, MemoryPressure, Outcome
 from raftmq.node.io_interfaces import DropState, PutState, SnapshotState, StateKind, StorageError, WriteOp
 from raftmq.node.replica import log_maintenance, resource_limits
+from raftmq.node.replica.queues import record_cache
 from raftmq.node.replica.stored_state import QueuedState
 from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.controller.nodes import formed
@@ -173,3 +176,22 @@ def test_a_full_node_rejects_what_adds_state_until_it_expires(
     cluster.until(lambda: budget.state_bytes == 0, 10)
     budget.observe(budget.limit)
     assert cluster.send_ids(range(1_000, 1_001)).base_offset == 1_001
+
+
+def test_the_state_of_a_deleted_topic_is_freed_even_if_its_replica_is_never_collected(cluster: LargeState) -> None:
+    """A real node exempts the replicas that it has loaded at its start from collection, but not their leader state."""
+    cluster.park_ids(COUNT)
+    cluster.until_equal()
+    machines = {number: weakref.ref(cluster.machine_on(number)) for number in cluster.up()}
+    lead = cluster.lead
+    gc.disable()
+    try:
+        controller = cluster.leader()
+        cluster.do(controller, cluster.at(controller).delete_topic("orders", 10_000))
+        cluster.pass_time(10)
+        assert {number for number, machine in machines.items() if machine() is not None} <= {lead}
+    finally:
+        gc.enable()
+    cluster.pass_time(2 * record_cache.IDLE_S)
+    gc.collect()
+    assert machines[lead]() is None
