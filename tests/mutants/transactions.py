@@ -10,7 +10,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
 from raftmq.core.partition.queues.state_machine import Queues
-from raftmq.core.partition.transactions import Aborted, Transactions
+from raftmq.core.partition.transactions import Aborted, BatchFilter, Transactions
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
@@ -179,11 +179,10 @@ def open_records_read(patch: Patch) -> None:
 def aborted_for_good(patch: Patch) -> None:
     """With an aborted transaction, readers leave out what its producer commits next"""
 
-    def is_seen(batch: Any, aborted: Sequence[Aborted]) -> bool:
-        return seen(batch, [replace(one, marker=Offset(1 << 60)) for one in aborted])
+    def unending(aborted: Sequence[Aborted]) -> BatchFilter:
+        return BatchFilter(replace(one, marker=Offset(1 << 60)) for one in aborted)
 
-    seen = partition_reader.is_seen
-    patch.setattr(partition_reader, "is_seen", is_seen)
+    patch.setattr(partition_reader, "BatchFilter", unending)
 
 
 @mutant(AREA)
@@ -206,14 +205,11 @@ def aborted_and_forgotten(patch: Patch) -> None:
     patch.setattr(Transactions, "aborted", property(Present))
 
 
-class Present(Sequence[Aborted]):
+class Present:
     """What is known when it is asked for."""
 
     def __init__(self, transactions: Transactions) -> None:
         self._transactions = transactions
 
-    def __len__(self) -> int:
-        return len(self._transactions._aborted)
-
-    def __getitem__(self, place: Any) -> Any:
-        return self._transactions._aborted[place]
+    def between(self, first: Offset, end: Offset) -> list[Aborted]:
+        return self._transactions.aborted_in(first, end)

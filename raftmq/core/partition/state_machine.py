@@ -147,7 +147,8 @@ class PartitionMachine(StateMachine):
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the state takes."""
-        return self.producers.memory_bytes + self.message_ids.memory_bytes + self.queues.memory_bytes
+        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted
+        return sum(part.memory_bytes for part in parts)
 
     def needs_paging(self, at_least: int = PAGE_IDS) -> bool:
         """Return whether the leader should propose a ``PageCommand``. The first one is due when the partition has

@@ -15,8 +15,8 @@ The state of each producer (``producer_state.ProducerState``) records whether it
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Protocol
 
@@ -29,6 +29,7 @@ from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2
 
 _END = attrgetter("marker")
+_ABORTED_BYTES = 170
 
 
 class StoredHeader(Protocol):
@@ -65,17 +66,69 @@ class Aborted:
         return from_message(cls, storage_pb2.AbortedTransactionRow.FromString(row), marker=Offset(marker))
 
 
-def is_seen(batch: StoredHeader, aborted: Sequence[Aborted]) -> bool:
-    """Return whether consumers may see a batch below the last stable offset.
+class AbortedHistory:
+    """The aborted transactions of a partition, in order of their markers.
 
-    `aborted` must include every aborted transaction that may contain the batch.
+    Finding those of a read takes time for the transactions that ended while one of the read's was open, and none for
+    the rest of the history.
     """
-    header = types_pb2.BatchHeader.FromString(batch.header)
-    if not header.flags & (FLAG_TRANSACTIONAL | FLAG_CONTROL):
-        return True
-    return not header.flags & FLAG_CONTROL and not any(
-        one.producer_id == header.producer_id and one.first_offset <= batch.base_offset < one.marker for one in aborted
-    )
+
+    def __init__(self) -> None:
+        self._aborted: list[Aborted] = []
+        self._floors: list[Offset] = []
+        """For each transaction, the lowest first offset of it and all later ones. So this list is ascending."""
+
+    def __iter__(self) -> Iterator[Aborted]:
+        return iter(self._aborted)
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self._aborted) * _ABORTED_BYTES
+
+    def append(self, aborted: Aborted) -> None:
+        overlapped = bisect_right(self._floors, aborted.first_offset)
+        self._aborted.append(aborted)
+        self._floors[overlapped:] = [aborted.first_offset] * (len(self._aborted) - overlapped)
+
+    def split(self, offset: Offset) -> tuple[list[Aborted], AbortedHistory]:
+        """Return the transactions that ended before `offset`, and a history of the others. This one is not changed."""
+        count = bisect_left(self._aborted, offset, key=_END)
+        if not count:
+            return [], self
+        rest = AbortedHistory()
+        rest._aborted, rest._floors = self._aborted[count:], self._floors[count:]
+        return self._aborted[:count], rest
+
+    def between(self, first: Offset, end: Offset) -> list[Aborted]:
+        """Return the transactions that may have records in [first, end), sorted by first offset."""
+        found = self._aborted[bisect_left(self._aborted, first, key=_END) : bisect_left(self._floors, end)]
+        return sorted((one for one in found if one.first_offset < end), key=attrgetter("first_offset"))
+
+
+class BatchFilter:
+    """Decides which batches below the last stable offset consumers may see.
+
+    `aborted` must include every aborted transaction that may contain one of the batches, and have those of each
+    producer in log order.
+    """
+
+    def __init__(self, aborted: Iterable[Aborted]) -> None:
+        self._by_producer: dict[int, list[Aborted]] = {}
+        for one in aborted:
+            self._by_producer.setdefault(one.producer_id, []).append(one)
+
+    def is_seen(self, batch: StoredHeader) -> bool:
+        return self.passes(types_pb2.BatchHeader.FromString(batch.header), batch.base_offset)
+
+    def passes(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
+        """Return whether the batch at `offset` is neither a marker nor aborted."""
+        if header.flags & FLAG_CONTROL:
+            return False
+        if not header.flags & FLAG_TRANSACTIONAL:
+            return True
+        aborted = self._by_producer.get(header.producer_id, [])
+        following = bisect_right(aborted, offset, key=_END)  # the transactions of one producer do not overlap
+        return following == len(aborted) or offset < aborted[following].first_offset
 
 
 def is_marker(batch: StoredHeader) -> bool:
@@ -94,8 +147,7 @@ class Transactions:
         """The first offset of each open transaction that has records. The order is ascending, because a transaction
         begins at the end of the log.
         """
-        self._aborted: list[Aborted] = []
-        """The aborted transactions, in order of marker offset."""
+        self._aborted = AbortedHistory()
 
     def load_producer(self, producer_id: ProducerId, state: ProducerState) -> None:
         """Restore a producer's open transaction, if it has one with records. Call `finish_loading` after the last."""
@@ -155,23 +207,14 @@ class Transactions:
 
     def forget(self, below: Offset) -> list[Aborted]:
         """Remove and return the aborted transactions that ended before the new log start, `below`."""
-        gone = bisect_left(self._aborted, below, key=_END)
-        forgotten, self._aborted = self._aborted[:gone], self._aborted[gone:]
+        forgotten, self._aborted = self._aborted.split(below)
         return forgotten
 
     @property
-    def aborted(self) -> Sequence[Aborted]:
-        """The aborted transactions, in order of their abort markers. The list may grow later, but a caller can keep
-        using it, because `forget` does not remove items from it.
-        """
+    def aborted(self) -> AbortedHistory:
+        """The aborted transactions. A caller can keep using them, because `forget` removes none from this object."""
         return self._aborted
 
     def aborted_in(self, first: Offset, end: Offset) -> list[Aborted]:
         """Return the aborted transactions that may have records in [first, end), sorted by first offset."""
-        return aborted_in(self._aborted, first, end)
-
-
-def aborted_in(aborted: Sequence[Aborted], first: Offset, end: Offset) -> list[Aborted]:
-    """Return the transactions in `aborted` that may have records in [first, end), sorted by first offset."""
-    found = aborted[bisect_left(aborted, first, key=_END) :]
-    return sorted((one for one in found if one.first_offset < end), key=attrgetter("first_offset"))
+        return self._aborted.between(first, end)

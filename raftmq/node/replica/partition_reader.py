@@ -12,7 +12,7 @@ from typing import TypeVar
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, Offset, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import Aborted, Transactions, aborted_in, is_seen
+from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
 from raftmq.errors import (
     DataLoss,
     DeadlineExceeded,
@@ -398,23 +398,22 @@ class _Part:
     next_offset: Offset
     began: Offset | None = None
     """The first offset that ever belonged to a transaction, if any. See ``Transactions.began``."""
-    known: Sequence[Aborted] = ()
+    known: AbortedHistory | None = None
     """The partition's aborted transactions. See ``Transactions.aborted``."""
 
     @classmethod
-    def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: Sequence[Aborted]) -> _Part:
+    def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: AbortedHistory) -> _Part:
         """Build the result of a read that started at `offset`."""
         return cls(batches, batches[-1].next_offset if batches else offset, began, known)
 
     def aborted(self) -> Sequence[Aborted]:
         """Return the aborted transactions that may have records in these batches."""
-        if not self.batches or self.began is None or self.next_offset <= self.began:
+        if not self.batches or self.known is None or self.began is None or self.next_offset <= self.began:
             return ()
-        return aborted_in(self.known, self.batches[0].base_offset, self.next_offset)
+        return self.known.between(self.batches[0].base_offset, self.next_offset)
 
     def committed(self) -> list[BatchRow]:
         """Return the batches without markers and without aborted transactions."""
         if not self.batches or self.began is None or self.next_offset <= self.began:
             return self.batches
-        aborted = self.aborted()
-        return [batch for batch in self.batches if is_seen(batch, aborted)]
+        return list(filter(BatchFilter(self.aborted()).is_seen, self.batches))

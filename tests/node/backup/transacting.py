@@ -30,7 +30,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.queues import commands as queues
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import is_seen
+from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind, Membership, SnapshotMeta
 from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
 from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
@@ -285,7 +285,7 @@ class RestoredCluster:
     def _add_partition(self, machine: PartitionMachine, entries: Sequence[LogEntry]) -> None:
         assert machine.last_stable_offset == machine.next_offset
         batches = [BatchRow.of(entry) for entry in entries if entry.kind is EntryKind.DATA]
-        seen = [batch for batch in batches if is_seen(batch, machine.transactions.aborted)]
+        seen = list(filter(BatchFilter(machine.transactions).is_seen, batches))
         self.effects |= {types_pb2.BatchHeader.FromString(batch.header).message_id for batch in seen} - {""}
         if (jobs := machine.queues.groups.get(QUEUE)) is not None:
             assert not jobs.leases.reserved_records

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import is_seen
+from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
 from raftmq.core.records.log_entry import LogEntry
@@ -56,5 +56,5 @@ class Partition(LogBuilder):
     def seen(self) -> list[int]:
         """Offsets that readers see now."""
         stable = self.machine.last_stable_offset
-        aborted = self.machine.transactions.aborted_in(Offset(0), stable)
-        return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row, aborted)]
+        is_seen = BatchFilter(self.machine.transactions.aborted_in(Offset(0), stable)).is_seen
+        return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row)]

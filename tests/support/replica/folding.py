@@ -6,7 +6,7 @@ from random import Random
 
 from raftmq.common.ids import NodeId, Offset, ProducerId, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import is_seen
+from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.errors import RaftmqError
@@ -73,9 +73,9 @@ class Table:
         while offset < group.machine.next_offset:
             part = read_records(store, group.generation, Offset(offset), group.machine.next_offset, 2_000, Term(1))
             assert isinstance(group.machine, PartitionMachine)
-            aborted = group.machine.transactions.aborted_in(Offset(0), part.next_offset)
+            is_seen = BatchFilter(group.machine.transactions.aborted_in(Offset(0), part.next_offset)).is_seen
             for row in part.batches:
-                if not is_seen(row, aborted):
+                if not is_seen(row):
                     continue
                 header = types_pb2.BatchHeader.FromString(row.header)
                 for at, record in enumerate(decode_records(header, row.payload)):

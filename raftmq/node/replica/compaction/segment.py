@@ -38,9 +38,9 @@ from typing import NamedTuple, Protocol
 from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import Generation, LogIndex, Offset, ProducerId, Term
-from raftmq.core.partition.transactions import Aborted
-from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
+from raftmq.common.ids import Generation, LogIndex, Offset, Term
+from raftmq.core.partition.transactions import Aborted, BatchFilter
+from raftmq.core.records.batch import open_record_set
 from raftmq.core.records.column_decoder import decode_keys
 from raftmq.core.records.compacted_segment import (
     DELETION,
@@ -316,9 +316,7 @@ class _MovedRecords:
         """The latest record per key."""
         self.without_key: list[_Place] = []
         self.unreadable: list[LogEntry] = []
-        self._aborted: dict[ProducerId, list[Aborted]] = {}
-        for one in order.aborted:
-            self._aborted.setdefault(one.producer_id, []).append(one)
+        self._filter = BatchFilter(order.aborted)
 
     def add(self, entry: LogEntry) -> bool:
         """Collect as many of the log entry's records as fit in this compaction step, and return whether all of them
@@ -341,11 +339,7 @@ class _MovedRecords:
         """Return whether compaction keeps the batch's records, which it does unless the batch is a transaction marker
         or was aborted. No transaction up to this point of the log is still open.
         """
-        if header.flags & FLAG_CONTROL:
-            return False
-        return not header.flags & FLAG_TRANSACTIONAL or not any(
-            one.first_offset <= offset < one.marker for one in self._aborted.get(ProducerId(header.producer_id), ())
-        )
+        return self._filter.passes(header, offset)
 
     def _take(
         self, wall_ms: int, records: Sequence[types_pb2.Record], keys: Sequence[bytes | None], offsets: Sequence[int]

@@ -22,7 +22,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, QueueOp, Remove, Reserve, bytes_at_most
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import is_seen
+from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft import errors as raft
 from raftmq.errors import (
     DeadlineExceeded,
@@ -419,7 +419,8 @@ class QueueLeader:
         found = await self.partitions.fetch(self.partition, offset, max_bytes, 1, 0, Visibility.DECIDED)
         if not found.aborted:
             return found.batches
-        return [batch if is_seen(batch, found.aborted) else without_messages(batch) for batch in found.batches]
+        is_seen = BatchFilter(found.aborted).is_seen
+        return [batch if is_seen(batch) else without_messages(batch) for batch in found.batches]
 
 
 def _leadership_over() -> NotLeader:
