@@ -1,6 +1,6 @@
 """Authentication and authorization, independent of the protocol that a request arrives by.
 
-callers      the identity behind a request
+principals   the identity behind a request
 access_keys  access keys, which sign SQS and SNS requests; their secrets are never stored
 scram        SCRAM logins, in which the password never leaves the client
 sessions     session tokens, which one node issues and every node accepts

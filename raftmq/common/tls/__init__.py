@@ -1,12 +1,12 @@
 """TLS for nodes and clients: issuing, loading and checking certificates.
 
-authority     a private certificate authority (CA) for one cluster, and the certificates that it issues
-pem           reads PEM files without parsing them
-certificates  parses certificates and keys, and explains what is wrong with them
-server        a listener's TLS, reloaded without a restart
-node          a node's TLS: that of its own ports, and of its connections to other nodes
-client        a client's TLS credentials
-diagnosis     probes what a port accepts and why a connection fails, which gRPC often does not report
+certificate_authority  a private certificate authority (CA) for one cluster, and the certificates that it issues
+pem                    reads PEM files without parsing them
+certificates           parses certificates and keys, and explains what is wrong with them
+server                 a listener's TLS, reloaded without a restart
+node_credentials       a node's TLS: that of its own ports, and of its connections to other nodes
+client                 a client's TLS credentials
+diagnosis              probes what a port accepts and why a connection fails, which gRPC often does not report
 
 Nodes identify each other by a DNS name in the certificate, ``node-ID.CLUSTER.raftmq.internal``, which does not have to
 resolve. It is compared when a node connects and when the peer listener accepts a connection. It does not change when a

@@ -4,7 +4,7 @@ This package does no I/O, reads no clock, starts no thread and has no random gen
 called the *host*, passes in the time (monotonic milliseconds) and the randomness, and gets the work to do as return
 values. A whole cluster can therefore run in one process from one seed, and every rule of the paper has a test.
 
-    messages, time, proposals                         Ready: entries to write, messages to send,
+    Messages, time, proposals                         Ready: entries to write, messages to send,
               |                                              what is committed, reads that are confirmed
               v                                                        ^
     +-- RaftNode (node.py) --------------------------------------------|------------------------------+

@@ -2,32 +2,32 @@
 
     Kafka client ──> connection (framing, response order) ──> handlers ──> Session ──> the broker
 
-    front_end          the table of handlers
-    connection         pipelining, and responses in request order
-    frames             splits the byte stream into requests
-    request_handler    header, authentication check, dispatch and response encoding
-    session, sasl      the client context, and SASL authentication
-    encoding, api      the codec for all versions of a message
-    messages           the supported messages, with those in the other *_messages modules
-    requests           the types of decoded requests (generated)
-    errors             Kafka's error code for each broker error
-    records            Produce and ListOffsets, with batch_merging and timestamp_search
-    append_order       keeps the batches of a connection in order while they wait
-    unknown_producers  lets a producer that a partition has forgotten resume its sequence
-    fetches            Fetch
-    transactions       producer ids and transactions; transaction_admin has their admin requests
-    topics             Metadata and topic administration
-    configs            topic and broker configs; topic_configs maps them to settings, and config_catalog lists the rest
-    admin              DeleteRecords, OffsetDelete, log directories and DescribeCluster
-    acl_admin          ACL administration; acl_mapping translates between Kafka's ACLs and raftmq's rules
-    quota_admin        client quotas
-    scram_admin        the SCRAM credentials of users
-    reassignments      partition reassignments, as replica moves
-    find_coordinator   FindCoordinator
-    groups             the classic consumer group protocol; classic_group is the state of one group
-    consumer_protocol  the KIP-848 consumer group protocol
-    offsets            committed offsets, for both protocols
-    group_admin        consumer group administration
+    server                 the table of handlers
+    connection             pipelining, and responses in request order
+    frames                 splits the byte stream into requests
+    request_handler        header, authentication check, dispatch and response encoding
+    session, sasl          the client context, and SASL authentication
+    encoding, api_keys     the codec for all versions of a message
+    message_schemas        the supported messages, with those in the other *_messages modules
+    request_types          the types of decoded requests (generated)
+    errors                 Kafka's error code for each broker error
+    produce_handlers       Produce and ListOffsets, with batch_merging and timestamp_search
+    append_order           keeps the batches of a connection in order while they wait
+    unknown_producers      lets a producer that a partition has forgotten resume its sequence
+    fetches                Fetch
+    transactions           producer ids and transactions; transaction_admin has their admin requests
+    topics                 Metadata and topic administration
+    configs                topic and broker configs; topic_configs maps them to settings, config_catalog has the rest
+    admin                  DeleteRecords, OffsetDelete, log directories and DescribeCluster
+    acl_admin              ACL administration; acl_mapping translates between Kafka's ACLs and raftmq's rules
+    quota_admin            client quotas
+    scram_admin            the SCRAM credentials of users
+    reassignments          partition reassignments, as replica moves
+    find_coordinator       FindCoordinator
+    classic_coordinator    the classic consumer group protocol; classic_group is the state of one group
+    consumer_protocol      the KIP-848 consumer group protocol
+    offsets                committed offsets, for both protocols
+    group_admin            consumer group administration
     authorized_operations  what a client may do with a topic, a group or the cluster
 
 Kafka clients share topics, records, committed offsets, users and ACLs with gRPC clients. Each handler calls methods of

@@ -1,10 +1,10 @@
 """The definitions file: topics, queues, exchanges, users and ACLs that a cluster should have.
 
-file       the models of the file, and its validation
-resources  turns the file into resources, each with the request that creates it
-rabbitmq_resources does the same for a file in RabbitMQ's format, which the package rabbitmq translates.
-applying   compares the resources with a cluster, and creates those that are missing
-startup    applies the file that the configuration names when a node starts
+file_schema         the models of the file, and its validation
+resource_loader     turns the file into resources, each with the request that creates it
+rabbitmq_resources  does the same for a file in RabbitMQ's format, which the package rabbitmq translates
+apply               compares the resources with a cluster, and creates those that are missing
+startup             applies the file that the configuration names when a node starts
 
 Applying only ever creates. A resource that exists with other settings is reported and left alone, because a shorter
 retention or a lower limit would delete records, and a node with an outdated file would undo an operator's change.

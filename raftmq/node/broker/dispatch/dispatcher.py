@@ -333,7 +333,7 @@ class CallDispatcher:
         return None if target is None else target(request)
 
     async def target(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Authorize `request` and return where to route it. Wait briefly for an unknown topic, consumer group or queue,
+        """Authorize `request` and return where to route it. Wait briefly for an unknown topic or queue group,
         which another node may have just created.
         """
         retry: LeaderRetry | None = None

@@ -1,17 +1,17 @@
 """The leader's side of queue groups: it tracks the waiting workers and proposes log entries for them.
 
-    queue_leaders               finds the leader of a partition's queues, or of one group
+    leader_lookup               finds the leader of a partition's queues, or of one group
     └ queue_leader              one partition, one term: batches concurrent requests into one log entry
       ├ group_leader            one group: serves receive calls and grants leases
-      │ ├ lookahead             enqueues new records into the group
+      │ ├ read_ahead            enqueues new records into the group
       │ ├ expiry_sweeper        removes records that expire, overflow or are purged
       │ ├ single_active_worker  chooses the worker of a group with a single active worker
-      │ ├ lease_scope           ties delivery tokens to one group of one cluster
-      │ ├ settling              transactional acknowledgements, lease extensions and statuses
+      │ ├ lease_secrets         ties delivery tokens to one group of one cluster
+      │ ├ acknowledgements      transactional acknowledgements, lease extensions and statuses
       │ └ peek                  inspects records, and redrives or drops dead letters (parked records)
       ├ pending_receives        waiting receive calls, and those that a client may retry
-      └ records                 decodes records once for all workers
-    requests                    the request and result types
+      └ record_cache            decodes records once for all workers
+    request_types               the request and result types
     settings                    a group's settings as a partition stores them
     maintenance                 background work, whether or not a worker calls
 

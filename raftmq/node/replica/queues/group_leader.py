@@ -177,8 +177,8 @@ class QueueGroupLeader:
             return await self._received(call)
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
-        """Acknowledge or reject messages and receive new ones in one call, sharing one log entry if messages are ready.
-        If the acknowledgement or rejection fails, the newly leased messages are released.
+        """Acknowledge messages and receive new ones in one call, sharing one log entry if messages are ready.
+        If the acknowledgement fails, the newly leased messages are released.
         """
         if request.leaves or self.record.settings.paused:
             return await self.settle(acks), await self.receive(request)
