@@ -221,6 +221,13 @@ def test_q7_what_is_parked_lets_the_next_one_pass() -> None:
     assert violations("queue-key-order", queue(ordered=True), *both, left(0, reason="LEASE_EXPIRED")) == 0
 
 
+@pytest.mark.parametrize(("failures", "retried_at", "expected"), [(2, 11, 0), (2, 21, 1), (1, 11, 1)])
+def test_q7_a_dead_letter_that_is_acknowledged_late_had_let_the_next_one_pass(failures, retried_at, expected) -> None:
+    failed = deliver(0, 1, t=10, failures=failures), say(2, "retry", 0, 1, t=retried_at, until=25)
+    parts = *failed, deliver(1, 2, t=20), say(3, "ack", 0, 1, t=30, until=31)
+    assert violations("queue-key-order", queue(ordered=True, late_acks=True, attempts_max=3), *parts) == expected
+
+
 def test_q7_a_run_may_go_back_but_not_behind_what_is_done() -> None:
     runs, again = queue(ordered=True, key_runs=True), deliver(0, 2, t=120, attempt=2)
     both = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=30, outcome="info"), deliver(1, 1, t=12)

@@ -403,7 +403,7 @@ def _closed(queue: Queue) -> dict[Message, int]:
     """Return the earliest time at which a worker may have acknowledged or dead-lettered each delivered message.
 
     Messages that ended up dead-lettered or dropped are left out, because only the broker knows when their last lease
-    expired.
+    expired. A late acknowledgement removes a dead letter, so the end of the last allowed attempt counts too.
     """
     closed = {delivery.message: delivery.time + 2**62 for delivery in queue.deliveries}
     for message, left in queue.left.items():
@@ -413,7 +413,18 @@ def _closed(queue: Queue) -> dict[Message, int]:
         message = (settlement.partition, settlement.offset)
         if settlement.kind in CLOSING and settlement.outcome != Outcome.FAIL and message in closed:
             closed[message] = min(closed[message], settlement.invoked)
+    for delivery in queue.deliveries if queue.late_acks else ():
+        if 0 < queue.attempts_max <= delivery.failures + 1 and delivery.message in closed:
+            closed[delivery.message] = min([closed[delivery.message], *_may_fail_at(queue, delivery)])
     return closed
+
+
+def _may_fail_at(queue: Queue, delivery: Delivery) -> list[int]:
+    """Return the times from which a delivery may have failed, through a retry or the expiry of its lease."""
+    said = [settlement for settlement in queue.said(delivery) if settlement.outcome != Outcome.FAIL]
+    retries = [settlement.invoked for settlement in said if settlement.kind == "retry"]
+    changed = [settlement.invoked + settlement.alone_us for settlement in said if settlement.alone_us is not None]
+    return [*retries, delivery.until, *changed] if queue.expiry_fails else retries
 
 
 def queue_effectively_once(history: History) -> Findings:
