@@ -180,7 +180,7 @@ class Mirroring:
                     raise Violated(f"P9 mirror: queue {group} is drained, but its copy has a backlog: {counts}")
         if CONSUMER_GROUP in self._context.features:
             original = await client.groups.committed(CONSUMER_GROUP_NAME)
-            copied = await client.groups.committed(PREFIX + CONSUMER_GROUP_NAME)
+            copied = await client.groups.committed(PREFIX + CONSUMER_GROUP_NAME) if original else {}
             for (_, partition), committed in original.items():
                 copy = copied.get((COPY, partition))
                 if copy is None or copy.offset != committed.offset:
