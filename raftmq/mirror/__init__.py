@@ -21,4 +21,6 @@ conditional on it (``core.partition.mirror``). So a mirror may be killed at any 
 ``quarantine``        keeps failed topics from stopping the others
 ``runner``            finds topics, and runs all of the above
 ``promotion``         finds out what a promotion would leave behind
+``record_comparison`` compares the records of two clusters
+``failback``          turns the source of a promoted copy into its mirror
 """

@@ -22,6 +22,7 @@ MIRRORS_API_LEVEL = 14
 class LastRecord(NamedTuple):
     offset: int
     record: types_pb2.Record
+    append_time_ms: int
 
 
 class Destination(Connection):
@@ -77,8 +78,10 @@ class Destination(Connection):
             fetched = await self.fetch(topic.name, topic.topic_id, partition, first, BATCH_BYTES)
             for stored in reversed(fetched.batches):
                 if not stored.header.flags & FLAG_CONTROL and stored.base_offset < end:
+                    stored.header.keeps_nulls = True  # as the source reads it
                     records = open_records(stored.header, stored.records)
-                    last = LastRecord(record_offsets(stored.header, records, stored.base_offset)[-1], records[-1])
+                    offset = record_offsets(stored.header, records, stored.base_offset)[-1]
+                    last = LastRecord(offset, records[-1], stored.append_time_ms)
                     break
             first = fetched.next_offset
         return last
@@ -95,6 +98,7 @@ class Destination(Connection):
             end_offset=append.end_offset,
             batch=append.batch,
             source_end_offset=source_end,
+            mirror_source=topic.mirror_source,
         )
         await self.to_leader(topic.name, partition, lambda node: node.mirrors.AppendMirrored, request)
 

@@ -8,15 +8,13 @@ from collections.abc import Mapping
 from contextlib import aclosing
 
 from raftmq.common.health.types import TopicDescription
-from raftmq.core.records.header_signatures import SEAL_HEADERS
-from raftmq.core.records.kafka_batch import timestamp_of
 from raftmq.errors import MessageTooLarge, MirrorFenced, PreconditionFailed, RaftmqError, UnexpectedOffset
 from raftmq.mirror.batch_builder import pack, parse_record
 from raftmq.mirror.destination import Destination, LastRecord
+from raftmq.mirror.record_comparison import is_same_record
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, is_transient
 from raftmq.mirror.seal_renewal import SealRenewer
 from raftmq.mirror.source import Bounds, MirrorError, Slice, Source, SourceChanged, SourceTopic, Warn
-from raftmq.v1 import types_pb2
 
 RETRY_S = 0.2
 
@@ -148,7 +146,7 @@ class PartitionCopier:
         """
         at = bisect_left(found.offsets, last.offset)
         if at < len(found.offsets) and found.offsets[at] == last.offset:
-            if _content(parse_record(found.records[at])) == _content(last.record):
+            if is_same_record(parse_record(found.records[at]), last.record, last.append_time_ms):
                 return
         elif self.source_topic.is_compacted:
             return
@@ -193,15 +191,8 @@ async def continues_source(
             return False
         async with asyncio.timeout(TIMEOUT_MS / 1000), aclosing(source.read(source_topic, number, last.offset)) as read:
             found = await anext(read, Slice(0))
-        if found.offsets[:1] != [last.offset] or _content(parse_record(found.records[0])) != _content(last.record):
+        if found.offsets[:1] != [last.offset] or not is_same_record(
+            parse_record(found.records[0]), last.record, last.append_time_ms
+        ):
             return False
     return True
-
-
-def _content(record: types_pb2.Record) -> tuple[object, ...]:
-    """Return the key, value, headers and timestamp by which a copied record is compared with its source.
-
-    The timestamp is in seconds, because log compaction rounds append times. Seals differ between clusters.
-    """
-    headers = [(header.name, header.value) for header in record.headers if header.name not in SEAL_HEADERS]
-    return record.key, record.value, headers, timestamp_of(record, 0) // 1000

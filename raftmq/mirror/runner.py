@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 
 from raftmq.client.client import Client
 from raftmq.common.health.types import TopicDescription
+from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.errors import AlreadyExists, RaftmqError
 from raftmq.mirror import state_catalog
 from raftmq.mirror.definition_scope import Selection
@@ -185,7 +186,8 @@ class Mirror:
             return MirrorError(
                 "there is nothing to copy, because the selected topics already exist in this cluster as writable "
                 f"topics: {', '.join(sorted(writable))}",
-                "a mirror creates its topics itself, and a promoted topic cannot be mirrored again",
+                "a mirror creates its topics itself; if the source's topics are promoted copies of these, run "
+                "'raftmq mirror failback' first",
             )
         return MirrorError(
             f"no topic in the source matches {' or '.join(self._options.topics)}",
@@ -204,6 +206,10 @@ class Mirror:
         """Check that `topic` is a mirror of `source`, and start copying any partition that is not being copied."""
         if source.failure is not None:
             raise source.failure
+        if topic.mirror_source.startswith(PENDING):
+            raise MirrorError(
+                f"the failback of topic {topic.name} has not finished", "run 'raftmq mirror failback' again"
+            )
         if topic.mirror_source != source.identity:
             raise SourceChanged(
                 topic.name,
@@ -249,7 +255,8 @@ class Mirror:
                 return
         text = (
             f"topic {topic.name} is skipped, because this cluster has a writable topic of that name without the "
-            "source's last records: if nobody needs that, delete it to get a copy; otherwise use --exclude"
+            "source's last records: if nobody needs that, delete it to get a copy; otherwise use --exclude, or "
+            "'raftmq mirror failback' if the source's topic is a promoted copy of it"
         )
         self._note(Finding(Kind.TOPICS, text, topic.name))
 

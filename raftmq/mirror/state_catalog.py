@@ -147,6 +147,7 @@ LOCAL: Mapping[str, str] = {
         "MetadataImage.removed PartitionRecord.group PartitionRecord.replicas PartitionRecord.move "
         "PartitionRecord.moves TopicRecord.kind TopicRecord.mirror_source"
     ),
+    "It is the history of a copy.": "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at",
     "It is an id or a counter that each cluster assigns itself.": (
         "MetadataImage.version MetadataImage.next_group_id MetadataImage.next_topic_id MetadataImage.next_producer_id "
         "MetadataImage.next_operation_id MetadataImage.next_queue_group_id TopicRecord.topic_id TopicRecord.version "

@@ -1454,6 +1454,8 @@ class GetServerInfoResponse(_message.Message):
       ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest;
       AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`;
+      DescribeLineage, DemoteTopic, DemotePartition, ReplaceTopic,
+      `AppendMirroredRequest.mirror_source`, `FenceMirrorRequest.epoch`;
       VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
       `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`.
     """

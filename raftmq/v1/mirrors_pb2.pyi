@@ -31,6 +31,7 @@ class AppendMirroredRequest(_message.Message):
     END_OFFSET_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.int
     """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id."""
@@ -44,6 +45,8 @@ class AppendMirroredRequest(_message.Message):
     """The end of the partition after the append, at most 2^31 offsets after `base_offset`."""
     source_end_offset: _builtins.int
     """The end of the source partition, as far as the mirror knows."""
+    mirror_source: _builtins.str
+    """If it is set, fail with MIRROR_FENCED unless the topic mirrors this source."""
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
         """A RecordSet batch without a producer id or a message id. If it has fewer records than offsets,
@@ -61,10 +64,11 @@ class AppendMirroredRequest(_message.Message):
         end_offset: _builtins.int = ...,
         batch: _types_pb2.RecordBatch | None = ...,
         source_end_offset: _builtins.int = ...,
+        mirror_source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "batch", b"batch", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "base_offset", b"base_offset", "batch", b"batch", "end_offset", b"end_offset", "partition", b"partition", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "base_offset", b"base_offset", "batch", b"batch", "end_offset", b"end_offset", "mirror_source", b"mirror_source", "partition", b"partition", "source_end_offset", b"source_end_offset", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -370,21 +374,25 @@ class FenceMirrorRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.int
     """As in AppendMirroredRequest."""
     partition: _builtins.int
     """Required."""
+    epoch: _builtins.int
+    """The topic's epoch, as in DescribeLineageResponse."""
     def __init__(
         self,
         *,
         topic: _builtins.str = ...,
         topic_id: _builtins.int = ...,
         partition: _builtins.int | None = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "epoch", b"epoch", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -397,16 +405,20 @@ class FenceMirrorResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    end_offset: _builtins.int
+    """Everything before this offset was copied from the source."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
+        end_offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -454,6 +466,235 @@ class PromoteTopicResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PromoteTopicResponse: _TypeAlias = PromoteTopicResponse  # noqa: Y015
+
+@_typing.final
+class DescribeLineageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeLineageRequest: _TypeAlias = DescribeLineageRequest  # noqa: Y015
+
+@_typing.final
+class DescribeLineageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    PROMOTED_FROM_FIELD_NUMBER: _builtins.int
+    PROMOTED_AT_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    mirror_source: _builtins.str
+    """As in CreateTopicRequest. It is empty if the topic is writable."""
+    epoch: _builtins.int
+    """The epoch of the topic's last demotion, or 0 if it had none."""
+    promoted_from: _builtins.str
+    """The `mirror_source` that the topic had until its promotion. It is empty if the topic is mirrored,
+    never was, or was promoted before cluster version 14.
+    """
+    partitions: _builtins.int
+    """The number of partitions now."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def promoted_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each partition that existed then, the offset up to which it had been copied."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        topic_id: _builtins.int = ...,
+        mirror_source: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        promoted_from: _builtins.str = ...,
+        promoted_at: _abc.Iterable[_builtins.int] | None = ...,
+        partitions: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "header", b"header", "mirror_source", b"mirror_source", "partitions", b"partitions", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeLineageResponse: _TypeAlias = DescribeLineageResponse  # noqa: Y015
+
+@_typing.final
+class DemoteTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    topic_id: _builtins.int
+    """As in AppendMirroredRequest."""
+    mirror_source: _builtins.str
+    """As in CreateTopicRequest. With the prefix "pending failback to ", no mirror copies to the topic,
+    and a later call with the same epoch may set another source.
+    """
+    epoch: _builtins.int
+    """It must exceed the epoch of a writable topic, and equal that of a mirrored one. So a delayed
+    request cannot undo a later promotion.
+    """
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
+        mirror_source: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "mirror_source", b"mirror_source", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteTopicRequest: _TypeAlias = DemoteTopicRequest  # noqa: Y015
+
+@_typing.final
+class DemoteTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteTopicResponse: _TypeAlias = DemoteTopicResponse  # noqa: Y015
+
+@_typing.final
+class DemotePartitionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    topic_id: _builtins.int
+    """As in AppendMirroredRequest."""
+    partition: _builtins.int
+    """Required."""
+    epoch: _builtins.int
+    """The epoch of the demoted topic."""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
+        partition: _builtins.int | None = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "epoch", b"epoch", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
+
+Global___DemotePartitionRequest: _TypeAlias = DemotePartitionRequest  # noqa: Y015
+
+@_typing.final
+class DemotePartitionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemotePartitionResponse: _TypeAlias = DemotePartitionResponse  # noqa: Y015
+
+@_typing.final
+class ReplaceTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    topic_id: _builtins.int
+    """As in AppendMirroredRequest."""
+    mirror_source: _builtins.str
+    """The source of the new topic."""
+    epoch: _builtins.int
+    """The epoch of the demoted topic."""
+    partitions: _builtins.int
+    """The new topic has this many partitions, or as many as the old one if that has fewer."""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
+        mirror_source: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        partitions: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "mirror_source", b"mirror_source", "partitions", b"partitions", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceTopicRequest: _TypeAlias = ReplaceTopicRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceTopicResponse: _TypeAlias = ReplaceTopicResponse  # noqa: Y015
 
 @_typing.final
 class Seal(_message.Message):

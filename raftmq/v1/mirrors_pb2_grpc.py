@@ -62,6 +62,26 @@ class MirrorsStub:
                 request_serializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.FromString,
                 _registered_method=True)
+        self.DescribeLineage = channel.unary_unary(
+                '/raftmq.v1.Mirrors/DescribeLineage',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageResponse.FromString,
+                _registered_method=True)
+        self.DemoteTopic = channel.unary_unary(
+                '/raftmq.v1.Mirrors/DemoteTopic',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicResponse.FromString,
+                _registered_method=True)
+        self.DemotePartition = channel.unary_unary(
+                '/raftmq.v1.Mirrors/DemotePartition',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionResponse.FromString,
+                _registered_method=True)
+        self.ReplaceTopic = channel.unary_unary(
+                '/raftmq.v1.Mirrors/ReplaceTopic',
+                request_serializer=raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicResponse.FromString,
+                _registered_method=True)
         self.VerifySeals = channel.unary_unary(
                 '/raftmq.v1.Mirrors/VerifySeals',
                 request_serializer=raftmq_dot_v1_dot_mirrors__pb2.VerifySealsRequest.SerializeToString,
@@ -103,7 +123,7 @@ class MirrorsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FenceMirror(self, request, context):
-        """Makes a partition reject its mirror for good. PromoteTopic calls this for every partition.
+        """Makes a partition reject its mirror. PromoteTopic calls this for every partition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -113,6 +133,37 @@ class MirrorsServicer:
         """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
         some partitions may be fenced already, and it must be repeated. It succeeds without any effect
         for a topic that is not mirrored.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeLineage(self, request, context):
+        """Returns what a topic mirrors, or what it was promoted from. The read is linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DemoteTopic(self, request, context):
+        """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
+        only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
+        a transaction is open in the topic. Needs cluster version 14.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DemotePartition(self, request, context):
+        """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplaceTopic(self, request, context):
+        """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
+        its name, settings, queue groups and bindings. Needs cluster version 14.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -161,6 +212,26 @@ def add_MirrorsServicer_to_server(servicer, server):
                     servicer.PromoteTopic,
                     request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.SerializeToString,
+            ),
+            'DescribeLineage': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeLineage,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageResponse.SerializeToString,
+            ),
+            'DemoteTopic': grpc.unary_unary_rpc_method_handler(
+                    servicer.DemoteTopic,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicResponse.SerializeToString,
+            ),
+            'DemotePartition': grpc.unary_unary_rpc_method_handler(
+                    servicer.DemotePartition,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionResponse.SerializeToString,
+            ),
+            'ReplaceTopic': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceTopic,
+                    request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicResponse.SerializeToString,
             ),
             'VerifySeals': grpc.unary_unary_rpc_method_handler(
                     servicer.VerifySeals,
@@ -311,6 +382,114 @@ class Mirrors:
             '/raftmq.v1.Mirrors/PromoteTopic',
             raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicRequest.SerializeToString,
             raftmq_dot_v1_dot_mirrors__pb2.PromoteTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeLineage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/DescribeLineage',
+            raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.DescribeLineageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DemoteTopic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/DemoteTopic',
+            raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.DemoteTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DemotePartition(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/DemotePartition',
+            raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.DemotePartitionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceTopic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/ReplaceTopic',
+            raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrors__pb2.ReplaceTopicResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,11 +45,24 @@ class MirrorsStub:
     DescribeMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]
-    """Makes a partition reject its mirror for good. PromoteTopic calls this for every partition."""
+    """Makes a partition reject its mirror. PromoteTopic calls this for every partition."""
     PromoteTopic: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.PromoteTopicRequest, _mirrors_pb2.PromoteTopicResponse]
     """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
     some partitions may be fenced already, and it must be repeated. It succeeds without any effect
     for a topic that is not mirrored.
+    """
+    DescribeLineage: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeLineageRequest, _mirrors_pb2.DescribeLineageResponse]
+    """Returns what a topic mirrors, or what it was promoted from. The read is linearizable."""
+    DemoteTopic: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DemoteTopicRequest, _mirrors_pb2.DemoteTopicResponse]
+    """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
+    only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
+    a transaction is open in the topic. Needs cluster version 14.
+    """
+    DemotePartition: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DemotePartitionRequest, _mirrors_pb2.DemotePartitionResponse]
+    """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition."""
+    ReplaceTopic: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.ReplaceTopicRequest, _mirrors_pb2.ReplaceTopicResponse]
+    """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
+    its name, settings, queue groups and bindings. Needs cluster version 14.
     """
     VerifySeals: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]
     """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
@@ -77,11 +90,24 @@ class MirrorsAsyncStub(MirrorsStub):
     DescribeMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]  # type: ignore[assignment]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]  # type: ignore[assignment]
-    """Makes a partition reject its mirror for good. PromoteTopic calls this for every partition."""
+    """Makes a partition reject its mirror. PromoteTopic calls this for every partition."""
     PromoteTopic: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.PromoteTopicRequest, _mirrors_pb2.PromoteTopicResponse]  # type: ignore[assignment]
     """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
     some partitions may be fenced already, and it must be repeated. It succeeds without any effect
     for a topic that is not mirrored.
+    """
+    DescribeLineage: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeLineageRequest, _mirrors_pb2.DescribeLineageResponse]  # type: ignore[assignment]
+    """Returns what a topic mirrors, or what it was promoted from. The read is linearizable."""
+    DemoteTopic: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DemoteTopicRequest, _mirrors_pb2.DemoteTopicResponse]  # type: ignore[assignment]
+    """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
+    only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
+    a transaction is open in the topic. Needs cluster version 14.
+    """
+    DemotePartition: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DemotePartitionRequest, _mirrors_pb2.DemotePartitionResponse]  # type: ignore[assignment]
+    """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition."""
+    ReplaceTopic: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.ReplaceTopicRequest, _mirrors_pb2.ReplaceTopicResponse]  # type: ignore[assignment]
+    """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
+    its name, settings, queue groups and bindings. Needs cluster version 14.
     """
     VerifySeals: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]  # type: ignore[assignment]
     """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
@@ -130,7 +156,7 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         request: _mirrors_pb2.FenceMirrorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mirrors_pb2.FenceMirrorResponse, _abc.Awaitable[_mirrors_pb2.FenceMirrorResponse]]:
-        """Makes a partition reject its mirror for good. PromoteTopic calls this for every partition."""
+        """Makes a partition reject its mirror. PromoteTopic calls this for every partition."""
 
     @_abc_1.abstractmethod
     def PromoteTopic(
@@ -141,6 +167,43 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         """Fences the mirror in every partition, and then makes the topic writable. If the call fails,
         some partitions may be fenced already, and it must be repeated. It succeeds without any effect
         for a topic that is not mirrored.
+        """
+
+    @_abc_1.abstractmethod
+    def DescribeLineage(
+        self,
+        request: _mirrors_pb2.DescribeLineageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.DescribeLineageResponse, _abc.Awaitable[_mirrors_pb2.DescribeLineageResponse]]:
+        """Returns what a topic mirrors, or what it was promoted from. The read is linearizable."""
+
+    @_abc_1.abstractmethod
+    def DemoteTopic(
+        self,
+        request: _mirrors_pb2.DemoteTopicRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.DemoteTopicResponse, _abc.Awaitable[_mirrors_pb2.DemoteTopicResponse]]:
+        """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
+        only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
+        a transaction is open in the topic. Needs cluster version 14.
+        """
+
+    @_abc_1.abstractmethod
+    def DemotePartition(
+        self,
+        request: _mirrors_pb2.DemotePartitionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.DemotePartitionResponse, _abc.Awaitable[_mirrors_pb2.DemotePartitionResponse]]:
+        """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition."""
+
+    @_abc_1.abstractmethod
+    def ReplaceTopic(
+        self,
+        request: _mirrors_pb2.ReplaceTopicRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrors_pb2.ReplaceTopicResponse, _abc.Awaitable[_mirrors_pb2.ReplaceTopicResponse]]:
+        """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
+        its name, settings, queue groups and bindings. Needs cluster version 14.
         """
 
     @_abc_1.abstractmethod

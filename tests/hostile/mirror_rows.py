@@ -21,6 +21,11 @@ def mirror_rows() -> Iterator[Row]:
             yield row(
                 name, "an ordinary topic", filled(kind, {"topic": TOPIC, "partition": 0}), "MIRROR_FENCED", "topic"
             )
+    for method in ("DescribeLineage", "DemoteTopic", "DemotePartition", "ReplaceTopic"):
+        name, kind = f"{MIRRORS}/{method}", getattr(mirrors_pb2, f"{method}Request")
+        yield row(name, "no topic", kind(), INVALID, "topic")
+        if "epoch" in kind.DESCRIPTOR.fields_by_name:
+            yield row(name, "no epoch", kind(topic=TOPIC), INVALID, "epoch")
     yield row(f"{MIRRORS}/VerifySeals", "no topic", mirrors_pb2.VerifySealsRequest(), INVALID, "topic")
     for what, seal in (("an unknown seal", {"name": "x"}), ("a missing record", {"name": "sqs:seal", "record": 1})):
         signing = mirrors_pb2.SignRecordsRequest(records=[{}], seals=[seal])

@@ -12,10 +12,8 @@ import pytest
 
 from raftmq.client.client import Client
 from raftmq.common.health.types import TopicDescription
-from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.mirrored_batch import check_mirrored
-from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
 from raftmq.mirror.batch_builder import BATCH_RECORDS, Append, pack
 from raftmq.mirror.destination import Destination
@@ -30,26 +28,11 @@ from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceGroup,
 from raftmq.node.broker import broker_service
 from raftmq.node.broker.mirror_findings import check_comparison, redact
 from raftmq.settings import QueueSettings
-from raftmq.sim import Cluster
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
+from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
-TOPIC, COPY = "orders", PREFIX + "orders"
-
-
-def simulate(scenario: Callable[[Client], Awaitable[None]]) -> None:
-    async def connected(client: Client) -> None:
-        async with client:
-            await scenario(client)
-
-    with Cluster(nodes=1) as cluster:
-        # The simulator rejects deletions of records that it was not told about.
-        cluster._cluster.checker.histories.deleted_below.update({GroupId(group): Offset(3) for group in range(1, 20)})
-        cluster.run(connected(cluster.client()), limit_s=120)
-
-
-def records_at(*offsets: int, end: int = 0) -> Slice:
-    return Slice(end or offsets[-1] + 1, list(offsets), [encode_record(b"key", b"%d" % at) for at in offsets])
+COPY = PREFIX + TOPIC
 
 
 async def mirrored_topic(client: Client, found: Slice) -> TopicDescription:
@@ -58,17 +41,6 @@ async def mirrored_topic(client: Client, found: Slice) -> TopicDescription:
     for append in pack(found, 0):
         await Destination(client).append(topic, 0, append, found.end)
     return topic
-
-
-async def write(client: Client, *values: bytes, topic: str = TOPIC, partition: int = 0) -> None:
-    async with client.producer(topic) as producer:
-        for value in values:
-            await producer.send(value, partition=partition)
-
-
-async def read(client: Client, topic: str) -> list[tuple[int, bytes | None]]:
-    async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
-        return [(record.offset, record.value) async for record in consumer]
 
 
 def mirror(client: Client, *, skip_deleted: bool = False) -> Mirror:

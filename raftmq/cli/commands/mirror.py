@@ -5,25 +5,23 @@ writable.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Annotated
 
 import typer
 from rich.live import Live
 
-import raftmq
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
-from raftmq.cli.exit_codes import CommandError, ExitCode, explain
+from raftmq.cli.commands.mirror_failback import failback
+from raftmq.cli.commands.mirror_options import ExcludeOption, SourceOptions, TopicsArgument
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.mirror_verdict import ALL_KINDS, ROWS_SHOWN, Verdict, ago
 from raftmq.client.client import Client
-from raftmq.errors import RaftmqError, Unauthenticated
+from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.promotion import (
@@ -34,9 +32,8 @@ from raftmq.mirror.promotion import (
     is_compared,
     wait_for_mirror,
 )
-from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import MirrorError, Source, Warn
+from raftmq.mirror.source import MirrorError
 from raftmq.mirror.state_catalog import OPTIONAL
 
 app = typer.Typer(
@@ -49,112 +46,6 @@ PROGRESS_S = 1.0
 LOG_PROGRESS_S = 10.0
 """How often the progress is printed if the output is not a terminal."""
 REPEAT_WARNING_S = 300.0
-CREDENTIAL_VARIABLES = ("RAFTMQ_USER", "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE")
-
-TopicsArgument = Annotated[
-    list[str], typer.Argument(metavar="TOPIC", help="Topic names, or patterns such as 'orders.*' or '*'.")
-]
-
-
-@dataclass(frozen=True)
-class SourceOptions:
-    """The cluster to copy from, and how to authenticate to it."""
-
-    from_kafka: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT[,...]", help="Copy from the Kafka cluster with these brokers.")
-    ] = None
-    kafka_config: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help="A file of librdkafka properties (NAME=VALUE), such as those for SASL and TLS."
-        ),
-    ] = None
-    from_raftmq: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT[,...]", help="Copy from the raftmq cluster with these nodes.")
-    ] = None
-    source_tls: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="The client certificate for TLS connections to the source raftmq cluster. If the source does not "
-            "require client certificates, give its CA certificate (ca.pem).",
-        ),
-    ] = None
-    source_user: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The user name for logging in to the source raftmq cluster.")
-    ] = None
-    source_password_file: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A file with the password of --source-user.")
-    ] = None
-
-    def check(self) -> None:
-        raftmq_options = self.source_tls or self.source_user or self.source_password_file
-        if bool(self.from_kafka) == bool(self.from_raftmq):
-            problem = "exactly one of --from-kafka and --from-raftmq must be given"
-        elif self.from_kafka and raftmq_options:
-            problem = "--source-tls and --source-user need --from-raftmq; for Kafka, use --kafka-config"
-        elif self.from_raftmq and self.kafka_config:
-            problem = "--kafka-config needs --from-kafka"
-        elif bool(self.source_user) != bool(self.source_password_file):
-            problem = "--source-user and --source-password-file must be given together"
-        elif self.source_tls and not self.source_user and any(map(os.environ.get, CREDENTIAL_VARIABLES)):
-            problem = "--source-user must be given, because the credentials in the environment are for this cluster"
-        else:
-            return
-        raise CommandError(problem, code=ExitCode.USAGE)
-
-    @asynccontextmanager
-    async def connect(self, warn: Warn) -> AsyncIterator[Source]:
-        if self.from_raftmq:
-            password = _read(self.source_password_file).rstrip("\r\n") if self.source_password_file else None
-            client = raftmq.connect(self.from_raftmq, tls=self.source_tls, user=self.source_user, password=password)
-            async with AsyncExitStack() as stack:
-                try:
-                    await stack.enter_async_context(client)
-                except RaftmqError as error:
-                    raise _source_error(error, self.from_raftmq) from None
-                yield RaftmqSource(client)
-            return
-        config = _properties(self.kafka_config) if self.kafka_config else {}
-        try:
-            from raftmq.mirror.kafka_source import connect_kafka
-        except ModuleNotFoundError as error:
-            hint = "install it with: pip install 'raftmq[kafka]'"
-            raise CommandError(f"--from-kafka needs the package {error.name}", hint=hint) from None
-        async with connect_kafka(self.from_kafka or "", config, warn) as source:
-            yield source
-
-
-def _source_error(error: RaftmqError, addresses: str) -> CommandError:
-    """Build the error for a failed connection to the source raftmq cluster, with a hint that names the source's
-    options. The usual hints would name the destination's options.
-    """
-    if isinstance(error, Unauthenticated):
-        action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"
-    else:
-        action, hint = "connect to", "check --from-raftmq, and --source-tls if the source uses TLS"
-    return CommandError(
-        f"cannot {action} the source cluster at {addresses}: {error}", hint=hint, code=explain(error).code
-    )
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeError) as error:
-        raise CommandError(f"{path} cannot be read: {error}", code=ExitCode.USAGE) from None
-
-
-def _properties(path: Path) -> dict[str, str]:
-    """Parse a file of NAME=VALUE lines. Errors never quote a line, because it may hold a password."""
-    properties = {}
-    for number, line in enumerate(_read(path).splitlines(), 1):
-        if line.strip() and not line.lstrip().startswith("#"):
-            name, separator, value = line.partition("=")
-            if not separator:
-                raise CommandError(f"line {number} of {path} must have the form NAME=VALUE", code=ExitCode.USAGE)
-            properties[name.strip()] = value.strip()
-    return properties
 
 
 class Warnings:
@@ -178,10 +69,7 @@ async def run_mirror(
     target: Target,
     topics: TopicsArgument,
     source: SourceOptions,
-    exclude: Annotated[
-        list[str] | None,
-        typer.Option(metavar="TOPIC", help="A topic name or pattern to exclude from mirroring. Can be repeated."),
-    ] = None,
+    exclude: ExcludeOption = None,
     replicas: Annotated[
         int, typer.Option(min=0, help="The number of replicas of new topics. 0 uses the cluster's default.")
     ] = 0,
@@ -396,7 +284,7 @@ def promote(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Stop mirroring topics and make them writable. This cannot be undone.
+    """Stop mirroring topics and make them writable.
 
     Stop the source's producers and consumers first. The command waits until the running mirror has copied all records
     and compared both sides. It lists every difference, and refuses unless you accept it. Then it asks for confirmation,
@@ -437,3 +325,6 @@ def promote(
     if not (yes or dry_run):
         confirm(f"Promote {output.plural(len(planned), 'topic')}?")
     return apply()
+
+
+app.command()(failback)

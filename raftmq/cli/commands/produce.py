@@ -19,6 +19,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input import line_reader, options
 from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.record_parser import Input, InputFormat, Row, separator_of
+from raftmq.cli.input.whole_records import read_records
 from raftmq.cli.offset_options import OffsetRanges
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
 from raftmq.errors import OverflowDropped, RaftmqError
@@ -55,9 +56,11 @@ async def produce(
     name: TopicArgument,
     files: options.FilesArgument = None,
     form: Annotated[
-        InputFormat,
+        Literal["text", "json", "csv", "records"],
         typer.Option(
-            "--format", help="Input format: lines of text, one JSON object per line, or CSV with a header row."
+            "--format",
+            help="Input format: lines of text, one JSON object per line, CSV with a header row, or whole records as "
+            "'raftmq consume --json' prints them.",
         ),
     ] = "text",
     key: Annotated[
@@ -111,13 +114,23 @@ async def produce(
     A CSV row is sent as a JSON object with the column names as fields. With --deliver-at, the summary lists each
     record's offset for 'queue cancel'; within a partition, offsets follow the order of the lines.
 
+    With --format records, each record keeps its key, headers, timestamp and partition, and gets a new offset.
+
     Encodings, Windows line endings, spreadsheet exports and gzip are detected, and reported on standard error.
     """
     sources = files or [line_reader.STDIN]
+    sender = _Sender(name, Acks[acks.name], extras.parsed())
+    if form == "records":
+        parsing = key, key_separator, delimiter, quoting != "auto", encoding, exact, deletions
+        if any(parsing) or message_id is not None or extras != options.ExtrasOptions():
+            problem = "'records' cannot be combined with --message-id, or with options that parse or change records"
+            raise typer.BadParameter(problem, param_hint="--format")
+        await _produce_records(target, name, sources, sender, partition, compression)
+        sender.report(as_json)
+        return
     _check_format(form, key, key_separator, delimiter, deletions)
     if form != "csv" and quoting != "auto":
         raise typer.BadParameter("requires --format csv", param_hint="--quoting")
-    sender = _Sender(name, Acks[acks.name], extras.parsed())
     reading = options.reading_of(encoding, exact=exact, is_text=form != "text")
     given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions, quoting)
     if message_id is not None and compression != "none":
@@ -135,6 +148,28 @@ async def produce(
         output.notice(sender.describe_unsent(end))
         raise
     sender.report(as_json)
+
+
+async def _produce_records(
+    target: Target,
+    name: str,
+    sources: list[Path],
+    sender: _Sender,
+    partition: int | None,
+    compression: Literal["none", "zstd", "lz4"],
+) -> None:
+    async for _ in read_records(_regular_files(sources), quiet=True):
+        pass  # an invalid line fails before anything is sent
+    try:
+        async with (
+            target.client(RetryNotifier(name)) as client,
+            client.producer(name, acks=sender.acks, compression=compression) as producer,
+        ):
+            await sender.send_records(producer, sources, partition)
+        sender.raise_failure()
+    except (asyncio.CancelledError, RaftmqError, CommandError) as end:
+        output.notice(sender.describe_unsent(end))
+        raise
 
 
 def _check_format(
@@ -215,6 +250,24 @@ class _Sender:
                 self.raise_failure()
                 progress.update(task, completed=self.acknowledged)
             await producer.flush()
+
+    async def send_records(self, producer: Producer, sources: list[Path], partition: int | None) -> None:
+        """Send whole records, each to its own partition unless `partition` is given."""
+        async for record in read_records(sources):
+            receipt = await producer.enqueue(
+                record.value,
+                record.key,
+                record.partition if partition is None else partition,
+                record.headers,
+                record.timestamp_ms,
+                deliver_at_ms=record.deliver_at_ms,
+                expires_at_ms=record.expires_at_ms,
+                priority=record.priority,
+            )
+            self.enqueued += 1
+            receipt.add_done_callback(self._settled)
+            self.raise_failure()
+        await producer.flush()
 
     async def send_once(
         self, client: Client, sources: list[Path], given: Input, partition: int | None, message_id: str
@@ -308,9 +361,12 @@ async def _check_files(sources: list[Path], given: Input) -> None:
     """Parse all CSV and JSON files once, so that an invalid row raises CommandError before anything is sent. Pipes can
     be read only once, and are checked as they are sent."""
     if given.form != "text":
-        files = [source for source in sources if source != line_reader.STDIN and source.is_file()]
-        async for _ in _rows(files, given, quiet=True):
+        async for _ in _rows(_regular_files(sources), given, quiet=True):
             pass
+
+
+def _regular_files(sources: list[Path]) -> list[Path]:
+    return [source for source in sources if source != line_reader.STDIN and source.is_file()]
 
 
 async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:

@@ -120,6 +120,24 @@ class MirrorSourceSet:
 
 
 @frozen
+class TopicPromoted:
+    """A mirror became a writable topic, and remembers its source. The topic's version rises by one."""
+
+    topic_id: int
+    end_offsets: tuple[int, ...]
+    """The offset up to which each partition had been copied."""
+
+
+@frozen
+class TopicDemoted:
+    """A topic became a read-only mirror of `source`, and keeps its records. Its version rises by one."""
+
+    topic_id: int
+    source: str
+    epoch: int
+
+
+@frozen
 class TopicDeleted:
     topic_id: int
 
@@ -243,6 +261,8 @@ Event = (
     | TopicAltered
     | PartitionsAdded
     | MirrorSourceSet
+    | TopicPromoted
+    | TopicDemoted
     | TopicDeleted
     | ProducerIdsAllocated
     | ClusterVersionRaised

@@ -32,6 +32,8 @@ from raftmq.core.metadata.events import (
     PartitionsAdded,
     TopicAltered,
     TopicCreated,
+    TopicDemoted,
+    TopicPromoted,
 )
 from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage
@@ -61,7 +63,7 @@ VERSION_FEATURES = {
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
     14: "records in segment files, compact storage of deduplication ids and dead letters, default queue types, routing "
-    "of delayed AMQP messages when they are due",
+    "of delayed AMQP messages when they are due, failback of mirrored topics",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -109,6 +111,7 @@ PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
+FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
@@ -132,6 +135,8 @@ def needed_for(event: Event) -> int:
         return PROCESSES
     if isinstance(event, MirrorSourceSet):
         return MIRRORS
+    if isinstance(event, TopicPromoted | TopicDemoted):
+        return FAILBACK
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):

@@ -92,10 +92,20 @@ class TopicRecord:
     mirror_source: str = ""
     """Identifies the topic that this one mirrors. Unless it is empty, only a mirror can write to this topic."""
     policy: AppliedPolicy | None = None
+    mirror_epoch: int = 0
+    """Rises whenever the writable topic is demoted to a mirror (see ``partition.mirror``)."""
+    promoted_from: str = ""
+    """The `mirror_source` that this writable topic had until its promotion, if that was recorded."""
+    promoted_at: tuple[int, ...] = ()
+    """The offset up to which each partition had been copied from there."""
 
     @property
     def unused_ms(self) -> int:
-        """The idle time after which the topic is deleted, by its own setting or a policy, or 0 if it never is."""
+        """The idle time after which the topic is deleted, by its own setting or a policy, or 0 if it never is. A
+        mirrored topic never is, because its consumers use the source.
+        """
+        if self.mirror_source:
+            return 0
         own, given = self.settings.unused_ms, 0 if self.policy is None else self.policy.unused_ms
         return min(own or given, given or own)
 
@@ -355,6 +365,15 @@ class MetadataImage:
                 return self._with_topic(replace(topic, mirror_source=source, version=topic.version + 1))
             case events.PartitionsAdded():
                 return self._add_partitions(event)
+            case events.TopicPromoted(topic_id, ends):
+                topic = self._topic(topic_id, "promoted")
+                topic = replace(topic, mirror_source="", promoted_from=topic.mirror_source, promoted_at=ends)
+                return self._with_topic(replace(topic, version=topic.version + 1))
+            case events.TopicDemoted(topic_id, source, epoch):
+                topic = replace(self._topic(topic_id, "demoted"), promoted_from="", promoted_at=())
+                return self._with_topic(
+                    replace(topic, mirror_source=source, mirror_epoch=epoch, version=topic.version + 1)
+                )
             case events.TopicDeleted(topic_id):
                 return self._delete(topic_id)
             case events.ProducerIdsAllocated(_, first, count):

@@ -19,7 +19,7 @@ from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
 from raftmq.core.metadata import policy_definitions as definitions
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES, PROTOCOL_GROUPS, keeps_topic
-from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicAltered
+from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicAltered, TopicDemoted, TopicPromoted
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.policies import matching
@@ -111,7 +111,7 @@ def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Eve
     topic_ids: dict[int, None] = {}
     exchanges: dict[str, None] = {}
     for event in decided:
-        if isinstance(event, MirrorSourceSet | QueueGroupSet | TopicAltered):
+        if isinstance(event, MirrorSourceSet | TopicPromoted | TopicDemoted | QueueGroupSet | TopicAltered):
             topic_ids[event.topic_id] = None
         elif isinstance(event, QueueGroupDeleted) and event.id in before.queue_groups:
             topic_ids[before.queue_groups[event.id].topic_id] = None

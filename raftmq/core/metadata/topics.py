@@ -129,10 +129,7 @@ def create_topic(
     """
     check_name(request.name)
     virtual_hosts.require_existing(image, request.name)
-    if len(request.mirror_source) > _MIRROR_SOURCE_MAX or not request.mirror_source.isprintable():
-        raise InvalidArgument(
-            f"mirror_source must have at most {_MIRROR_SOURCE_MAX} printable characters", field="mirror_source"
-        )
+    check_mirror_source(request.mirror_source)
     if request.name in image.topics:
         raise AlreadyExists(f"topic {request.name} exists", field="name")
     partitions = request.partitions or policy.partitions
@@ -167,6 +164,13 @@ def create_topic(
         return [created, *mirrored]
     # The groups come first, so that they treat all partitions as added, and read them from the first record.
     return [*first_groups(image.replay(created), request.name, request.queue_groups), created, *mirrored]
+
+
+def check_mirror_source(source: str) -> None:
+    if len(source) > _MIRROR_SOURCE_MAX or not source.isprintable():
+        raise InvalidArgument(
+            f"mirror_source must have at most {_MIRROR_SOURCE_MAX} printable characters", field="mirror_source"
+        )
 
 
 def create_internal_topic(

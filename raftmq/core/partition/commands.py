@@ -62,7 +62,9 @@ MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
 PAGE_VERSION = 11
 """The version of `PageCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
-NEWEST_VERSION = PAGE_VERSION
+DEMOTE_VERSION = 12
+"""`DemoteCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from ``metadata.feature_gates.FAILBACK`` on."""
+NEWEST_VERSION = DEMOTE_VERSION
 
 
 @frozen
@@ -125,6 +127,15 @@ class FenceMirrorCommand:
     ``partition.mirror``.
     """
 
+    epoch: int = 0
+
+
+@frozen
+class DemoteCommand:
+    """Lets a mirror continue at the end of the partition, and stops all other writers. See ``partition.mirror``."""
+
+    epoch: int
+
 
 @frozen
 class PageCommand:
@@ -134,7 +145,14 @@ class PageCommand:
 
 
 PartitionCommand = (
-    TickCommand | TrimCommand | WindowCommand | CompactCommand | FenceMirrorCommand | PageCommand | QueueCommand
+    TickCommand
+    | TrimCommand
+    | WindowCommand
+    | CompactCommand
+    | FenceMirrorCommand
+    | DemoteCommand
+    | PageCommand
+    | QueueCommand
 )
 
 
@@ -144,6 +162,8 @@ def version_of(command: PartitionCommand) -> int:
         return COMPACT_COMMAND_VERSION
     if isinstance(command, PageCommand):
         return PAGE_VERSION
+    if isinstance(command, DemoteCommand) or (isinstance(command, FenceMirrorCommand) and command.epoch):
+        return DEMOTE_VERSION
     if not isinstance(command, QueueCommand):
         return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
     if any(map(_needs_due_version, command.ops)):
@@ -209,7 +229,9 @@ def encode(command: PartitionCommand) -> bytes:
         case CompactCommand():
             message = storage_pb2.PartitionCommand(fold=to_fields(command))
         case FenceMirrorCommand():
-            message = storage_pb2.PartitionCommand(fence_mirror=storage_pb2.FenceMirrorCommand())
+            message = storage_pb2.PartitionCommand(fence_mirror=to_fields(command))
+        case DemoteCommand():
+            message = storage_pb2.PartitionCommand(demote=to_fields(command))
         case PageCommand():
             message = storage_pb2.PartitionCommand(page=storage_pb2.PageCommand())
         case QueueCommand():
@@ -250,7 +272,9 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
         case "fence_mirror":
-            return FenceMirrorCommand()
+            return FenceMirrorCommand(message.fence_mirror.epoch)
+        case "demote":
+            return DemoteCommand(message.demote.epoch)
         case "page":
             return PageCommand()
         case "queue":

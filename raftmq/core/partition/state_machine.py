@@ -360,7 +360,12 @@ class PartitionMachine(StateMachine):
             raise poison(entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch")
         if not self.mirror.accepts(entry.base_offset):
             raise poison(entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}")
-        self.mirror = MirrorState(entry.next_offset, Offset(header.source_end_offset), entry.wall_ms)
+        self.mirror = replace(
+            self.mirror,
+            end_offset=entry.next_offset,
+            source_end_offset=Offset(header.source_end_offset),
+            wall_ms=entry.wall_ms,
+        )
         if header.flags & FLAG_CONTROL:
             self.transactions.skip_from(entry.base_offset)
         if header.priority:
@@ -502,8 +507,10 @@ class PartitionMachine(StateMachine):
                 self.is_paged = True
                 self._page_ids(ID_PAGES_MAX)
                 self.queues.page()
-            case commands.FenceMirrorCommand():
-                self.mirror = replace(self.mirror, is_fenced=True)
+            case commands.FenceMirrorCommand(epoch):
+                self.mirror = self.mirror.fenced(epoch)
+            case commands.DemoteCommand(epoch):
+                self.mirror = self.mirror.demoted(epoch, self.next_offset)
             case CompactCommand():
                 self.compaction_target = accepted(
                     self.compaction_target, command, self.compactable_before(), entry.index

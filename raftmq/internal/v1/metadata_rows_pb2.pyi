@@ -159,6 +159,9 @@ class MetadataTopicRow(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    MIRROR_EPOCH_FIELD_NUMBER: _builtins.int
+    PROMOTED_FROM_FIELD_NUMBER: _builtins.int
+    PROMOTED_AT_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -167,10 +170,15 @@ class MetadataTopicRow(_message.Message):
     version: _builtins.int
     kind: _builtins.int
     mirror_source: _builtins.str
+    mirror_epoch: _builtins.int
+    """These three fields are set since cluster version 14."""
+    promoted_from: _builtins.str
     @_builtins.property
     def policy(self) -> _storage_pb2.AppliedPolicy:
         """Unset if no policy applies."""
 
+    @_builtins.property
+    def promoted_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -182,10 +190,13 @@ class MetadataTopicRow(_message.Message):
         kind: _builtins.int = ...,
         policy: _storage_pb2.AppliedPolicy | None = ...,
         mirror_source: _builtins.str = ...,
+        mirror_epoch: _builtins.int = ...,
+        promoted_from: _builtins.str = ...,
+        promoted_at: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_epoch", b"mirror_epoch", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -613,10 +613,15 @@ class MirrorState(_message.Message):
     SOURCE_END_OFFSET_FIELD_NUMBER: _builtins.int
     WALL_MS_FIELD_NUMBER: _builtins.int
     IS_FENCED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    IS_DEMOTED_FIELD_NUMBER: _builtins.int
     end_offset: _builtins.int
     source_end_offset: _builtins.int
     wall_ms: _builtins.int
     is_fenced: _builtins.bool
+    epoch: _builtins.int
+    """These two fields are set since cluster version 14."""
+    is_demoted: _builtins.bool
     def __init__(
         self,
         *,
@@ -624,10 +629,12 @@ class MirrorState(_message.Message):
         source_end_offset: _builtins.int = ...,
         wall_ms: _builtins.int = ...,
         is_fenced: _builtins.bool = ...,
+        epoch: _builtins.int = ...,
+        is_demoted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "is_fenced", b"is_fenced", "source_end_offset", b"source_end_offset", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "epoch", b"epoch", "is_demoted", b"is_demoted", "is_fenced", b"is_fenced", "source_end_offset", b"source_end_offset", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -637,16 +644,40 @@ Global___MirrorState: _TypeAlias = MirrorState  # noqa: Y015
 class FenceMirrorCommand(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    EPOCH_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """Version 12, unless it is 0."""
     def __init__(
         self,
+        *,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FenceMirrorCommand: _TypeAlias = FenceMirrorCommand  # noqa: Y015
+
+@_typing.final
+class DemoteCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteCommand: _TypeAlias = DemoteCommand  # noqa: Y015
 
 @_typing.final
 class AbortedTransactionRow(_message.Message):
@@ -685,6 +716,7 @@ class PartitionCommand(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     PAGE_FIELD_NUMBER: _builtins.int
     FENCE_MIRROR_FIELD_NUMBER: _builtins.int
+    DEMOTE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
         """Time passes without records: proposed only when something is due."""
@@ -713,6 +745,10 @@ class PartitionCommand(_message.Message):
     def fence_mirror(self) -> Global___FenceMirrorCommand:
         """Version 10: the partition accepts no more mirrored batches."""
 
+    @_builtins.property
+    def demote(self) -> Global___DemoteCommand:
+        """Version 12: the partition accepts only mirrored batches."""
+
     def __init__(
         self,
         *,
@@ -723,12 +759,13 @@ class PartitionCommand(_message.Message):
         queue: _queues_pb2.QueueCommand | None = ...,
         page: Global___PageCommand | None = ...,
         fence_mirror: Global___FenceMirrorCommand | None = ...,
+        demote: Global___DemoteCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -949,6 +986,8 @@ class MetadataEvent(_message.Message):
     TOPIC_ALTERED_FIELD_NUMBER: _builtins.int
     PARTITIONS_ADDED_FIELD_NUMBER: _builtins.int
     MIRROR_SOURCE_SET_FIELD_NUMBER: _builtins.int
+    TOPIC_PROMOTED_FIELD_NUMBER: _builtins.int
+    TOPIC_DEMOTED_FIELD_NUMBER: _builtins.int
     QUEUE_GROUP_SET_FIELD_NUMBER: _builtins.int
     QUEUE_GROUP_DELETED_FIELD_NUMBER: _builtins.int
     EXCHANGE_DECLARED_FIELD_NUMBER: _builtins.int
@@ -1005,6 +1044,10 @@ class MetadataEvent(_message.Message):
     def partitions_added(self) -> Global___PartitionsAdded: ...
     @_builtins.property
     def mirror_source_set(self) -> Global___MirrorSourceSet: ...
+    @_builtins.property
+    def topic_promoted(self) -> Global___TopicPromoted: ...
+    @_builtins.property
+    def topic_demoted(self) -> Global___TopicDemoted: ...
     @_builtins.property
     def queue_group_set(self) -> Global___QueueGroupSet: ...
     @_builtins.property
@@ -1074,6 +1117,8 @@ class MetadataEvent(_message.Message):
         topic_altered: Global___TopicAltered | None = ...,
         partitions_added: Global___PartitionsAdded | None = ...,
         mirror_source_set: Global___MirrorSourceSet | None = ...,
+        topic_promoted: Global___TopicPromoted | None = ...,
+        topic_demoted: Global___TopicDemoted | None = ...,
         queue_group_set: Global___QueueGroupSet | None = ...,
         queue_group_deleted: Global___QueueGroupDeleted | None = ...,
         exchange_declared: Global___ExchangeDeclared | None = ...,
@@ -1099,11 +1144,11 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "virtual_host_altered", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "topic_promoted", "topic_demoted", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "virtual_host_altered", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1841,6 +1886,58 @@ class MirrorSourceSet(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MirrorSourceSet: _TypeAlias = MirrorSourceSet  # noqa: Y015
+
+@_typing.final
+class TopicPromoted(_message.Message):
+    """Since cluster version 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    END_OFFSETS_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    @_builtins.property
+    def end_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.int = ...,
+        end_offsets: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offsets", b"end_offsets", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicPromoted: _TypeAlias = TopicPromoted  # noqa: Y015
+
+@_typing.final
+class TopicDemoted(_message.Message):
+    """Since cluster version 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    source: _builtins.str
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.int = ...,
+        source: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "source", b"source", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicDemoted: _TypeAlias = TopicDemoted  # noqa: Y015
 
 @_typing.final
 class TopicAltered(_message.Message):

@@ -188,8 +188,8 @@ class MetadataView:
         """Reject a write to a topic that mirrors another cluster. Raises TopicReadOnly, or NotReady if the topic is
         being promoted to a writable one.
 
-        A topic is mirrored from its creation on, so stale metadata never admits a write. It could reject one just after
-        a promotion, which is why the error is retriable once a local replica is fenced.
+        Stale metadata could admit a write just after a demotion, but the partition's leader rejects that. It could also
+        reject one just after a promotion, which is why the error is retriable once a local replica is fenced.
         """
         if not topic.mirror_source:
             return

@@ -6,12 +6,12 @@ has the rules that make copying and promotion safe.
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from typing import Any
 
 from raftmq.common import grpc_status
-from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId, Tick
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId
+from raftmq.core.metadata.feature_gates import FAILBACK
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.mirror_promotion import promote_topic
 from raftmq.core.partition import commands
@@ -24,20 +24,18 @@ from raftmq.node.broker.dispatch.fan_out import Answers, complete
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.mirror_failback import FailbackMethods
 from raftmq.node.broker.mirror_findings import check_comparison, redact
+from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions, expect_epoch
 from raftmq.node.broker.mirror_seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import Acks, AppendRequest, TopicLimits
-from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.local_partitions import Propose
-from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.partition_reader import complete_future, led, until_serving
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import mirrors_pb2
 
 FENCE_MIRROR = "/raftmq.v1.Mirrors/FenceMirror"
-LIMIT_MS = 30_000
 BATCH_BYTES_MAX = TOPIC_SETTINGS["max_batch_bytes"].high
 """The topic's own limit does not apply, because the source may have lowered it after accepting a record."""
 
@@ -50,6 +48,7 @@ class MirrorService:
         self._dispatcher = dispatcher
         self._queue_groups = queue_groups
         self._clock = clock
+        self._partitions = MirroredPartitions(view, clock)
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
@@ -58,6 +57,7 @@ class MirrorService:
             "Mirrors.DescribeMirror": MethodHandler(self.describe, reads=True, target=self._describe_target),
             "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
             "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
+            **FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
             **SealMethods(self._view).entries(),
         }
 
@@ -75,25 +75,14 @@ class MirrorService:
             )
         return topic, group
 
-    def _leader(self, group: GroupId) -> MirrorLeader:
-        """Return the object that manages mirroring for a partition that this node leads. Raises NoLeader if this node
-        was only just elected.
-        """
-        replica = led(self._view.local_partitions.replicas, group)
-        if replica.leadership is None or not replica.can_serve():
-            raise NoLeader("this node has only just been elected leader: try again")
-        return replica.leadership.mirror
-
-    async def _until_serving(self, group: GroupId, context: CallContext) -> None:
-        deadline = Tick(self._clock.tick() + context.within(LIMIT_MS))
-        await until_serving(self._view.local_partitions.replicas, self._clock, group, deadline)
-
     # -- copying -----------------------------------------------------------------------------------------------------
 
     async def append(
         self, request: mirrors_pb2.AppendMirroredRequest, context: CallContext
     ) -> mirrors_pb2.AppendMirroredResponse:
         topic, group = self._partition(request)
+        if request.mirror_source not in ("", topic.mirror_source):
+            raise MirrorFenced(f"topic {topic.name} mirrors another source by now", field="mirror_source")
         for field in ("end_offset", "source_end_offset"):
             expect_at_most(OFFSET_MAX, getattr(request, field), field)
         batch = check_mirrored(
@@ -104,7 +93,7 @@ class MirrorService:
         )
 
         async def if_admitted(propose: Propose) -> None:
-            leader = self._leader(group)  # no await from here on, so that nothing is proposed in between
+            leader = self._partitions.leader(group)  # no await from here on, so that nothing is proposed in between
             leader.admit()
             propose()
             leader.batch_proposed()
@@ -129,17 +118,17 @@ class MirrorService:
         topic, group = self._partition(request)
         expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
         check_comparison(request.comparison)
-        await self._until_serving(group, context)
+        await self._partitions.until_serving(group, context)
         for position in request.queue_positions:
             record = self._queue_groups.group(topic.name, position.group)
             queue = await self._view.queues.group(group, record)
-            self._leader(group).admit()
+            self._partitions.leader(group).admit()
             machine, state = queue.leader.machine, queue.state
             offset = Offset(max(machine.whole_from, min(position.offset, machine.next_offset)))
             is_in_log = position.offset >= machine.whole_from
             if state is None or state.start > offset or (state.start < offset and is_in_log):
                 await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
-        leader = self._leader(group)
+        leader = self._partitions.leader(group)
         leader.admit()
         comparison = request.comparison if request.HasField("comparison") else None
         leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups, comparison)
@@ -188,7 +177,7 @@ class MirrorService:
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partitions[0])
         await self._view.local_partitions.barrier(partition.group, context.within(LIMIT_MS))
-        leader, response = self._leader(partition.group), self._description(topic)
+        leader, response = self._partitions.leader(partition.group), self._description(topic)
         lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
         described = response.partitions.add(
             partition=partition.partition,
@@ -208,18 +197,15 @@ class MirrorService:
     async def fence(
         self, request: mirrors_pb2.FenceMirrorRequest, context: CallContext
     ) -> mirrors_pb2.FenceMirrorResponse:
-        _, group = self._partition(request)
-        await self._until_serving(group, context)
-        partitions, leader = self._view.local_partitions, self._leader(group)
-        if not leader.applied.is_fenced:
-            command = commands.FenceMirrorCommand()
-            stamp = led(partitions.replicas, group).stamp(self._clock.tick(), self._clock.wall_ms())
-            applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-            draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
-            partitions.begin_command(group, draft, lambda answer: complete_future(applied, answer))
-            leader.fence_proposed()
+        topic, group = self._partition(request)
+        expect_epoch(topic, request.epoch)
+        await self._partitions.until_serving(group, context)
+        leader = self._partitions.leader(group)
+        if leader.applied.fenced(request.epoch) != leader.applied:
+            applied = self._partitions.propose(group, commands.FenceMirrorCommand(request.epoch))
+            leader.fence_proposed(request.epoch)
             await applied
-        return mirrors_pb2.FenceMirrorResponse(header=self._view.header(group))
+        return mirrors_pb2.FenceMirrorResponse(header=self._view.header(group), end_offset=leader.applied.end_offset)
 
     def _promote_target(self, request: mirrors_pb2.PromoteTopicRequest) -> Target:
         self._view.topic(request.topic, topic_id=request.topic_id)
@@ -230,19 +216,26 @@ class MirrorService:
     ) -> mirrors_pb2.PromoteTopicResponse:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if topic.mirror_source:
+            epoch, records_lineage = topic.mirror_epoch, self._view.controller.image.cluster_version >= FAILBACK
             fences = [
                 SubRequest(
-                    mirrors_pb2.FenceMirrorRequest(topic=topic.name, topic_id=topic.topic_id, partition=one.partition)
+                    mirrors_pb2.FenceMirrorRequest(
+                        topic=topic.name, topic_id=topic.topic_id, partition=one.partition, epoch=epoch
+                    )
                 )
                 for one in topic.partitions
             ]
             # The fences are calls of their own, so each may be forwarded once even if this call already was.
             own = replace(context, forwarded=False)
             try:
-                await self._dispatcher.fan_out(FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own)
+                fenced = await self._dispatcher.fan_out(FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own)
             except MirrorFenced:
                 raise NoLeader(
                     f"another call has just promoted topic {topic.name} from a mirror to a writable topic: try again"
                 ) from None
-            await self._view.decide(lambda image: promote_topic(image, topic.topic_id, len(fences)), context)
+            ends = [one.end_offset for one in fenced]
+            await self._view.decide(
+                lambda image: promote_topic(image, topic.topic_id, epoch, ends, records_lineage=records_lineage),
+                context,
+            )
         return mirrors_pb2.PromoteTopicResponse(header=self._view.controller_header())

@@ -24,6 +24,7 @@ from raftmq.config import ClusterConfig
 from raftmq.core.metadata import cross_protocol_queues, events, feature_gates, nodes, policy_reconciliation, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.mirror_demotion import replace_topic
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
 from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
@@ -236,6 +237,14 @@ class Controller:
 
         partitions = spec.partitions or self._policy.partitions
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
+
+    async def replace_topic(self, topic_id: int, source: str, epoch: int, partitions: int, timeout_ms: int) -> None:
+        """Replace a demoted topic with an empty mirror: see ``mirror_demotion.replace_topic``."""
+
+        def recreate(image: MetadataImage) -> Sequence[Event]:
+            return replace_topic(image, topic_id, source, epoch, partitions, self._policy, self._unreachable(image))
+
+        await self.decide(recreate, timeout_ms)
 
     async def alter_topic(self, request: AlterTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
         """Change a topic's settings or add partitions, and return the changed topic once each new partition has a

@@ -326,6 +326,8 @@ class LocalPartitions(PartitionReader):
             known = machine.producers.get(end.producer_id, machine.log_tick)
             if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
                 return
+            if machine.mirror.is_demoted and (known is None or known.transaction is None):
+                return  # the transaction has nothing in this partition, which accepts no more of it
             await asyncio.sleep(ROOM_LOOK_MS / 1000)
         raise DeadlineExceeded("the end of the transaction was not committed in time")
 

@@ -36,12 +36,14 @@ from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import FIRST, HISTORY, RAISED
 
-WITH_INCARNATIONS: list[Event] = [
+LATER_EVENTS: list[Event] = [
     events.ClusterVersionRaised(INCARNATIONS),
     VirtualHostCreated("late"),
     ExchangeDeclared("late", ExchangeKind.FANOUT),
     BindingAdded("late", FIRST),
     BindingRemoved("late", FIRST),
+    events.TopicDemoted(3, "another cluster", 2),
+    events.TopicPromoted(3, (7,)),
 ]
 """Events that follow `HISTORY`, whose rows are frozen."""
 
@@ -102,7 +104,7 @@ def test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log(
     if seed % 2:
         monkeypatch.setattr(immutable_maps, "REMEMBERED", 1)
     rng, replaying, node = Random(seed), Node(), Node()
-    for event in (*HISTORY, *WITH_INCARNATIONS):
+    for event in (*HISTORY, *LATER_EVENTS):
         replaying.apply(event)
         node.apply(event)
         if rng.random() < 1 / (1 + seed):
@@ -127,10 +129,10 @@ def records_in(value: Any) -> Iterator[Any]:
 def test_the_history_sets_every_field_of_the_image() -> None:
     """A new field fails here until `HISTORY` sets it, and then fails the test above until the rows store it. Settings
     are stored as in events, which ``tests/test_settings.py`` checks for each setting."""
-    assert {type(event) for event in HISTORY} == set(events._CLASSES.values())
+    assert {type(event) for event in (*HISTORY, *LATER_EVENTS)} == set(events._CLASSES.values())
     is_set: dict[str, bool] = defaultdict(bool)
     node = Node()
-    for event in (*HISTORY, *WITH_INCARNATIONS):
+    for event in (*HISTORY, *LATER_EVENTS):
         node.apply(event)
         for record in records_in(node.machine.image):
             for field in () if isinstance(record, TopicSettings | QueueSettings) else fields(record):
@@ -227,12 +229,12 @@ def test_missing_and_unknown_rows_are_refused(key: bytes, value: bytes | None) -
 
 
 def test_an_incarnation_lasts_until_the_deletion() -> None:
-    node = after([*HISTORY, *WITH_INCARNATIONS[:3]])
+    node = after([*HISTORY, *LATER_EVENTS[:3]])
     first = node.machine.image
     assert first.exchanges["events"].incarnation == 0, "it was created before the cluster version allowed one"
-    node.apply(*WITH_INCARNATIONS[3:])
+    node.apply(*LATER_EVENTS[3:])
     assert node.machine.image.exchanges["late"].incarnation == first.exchanges["late"].incarnation
-    node.apply(VirtualHostDeleted("late"), ExchangeDeleted("late"), *WITH_INCARNATIONS[1:3])
+    node.apply(VirtualHostDeleted("late"), ExchangeDeleted("late"), *LATER_EVENTS[1:3])
     second = node.machine.image
     assert second.exchanges["late"].incarnation > first.exchanges["late"].incarnation > 0
     assert second.virtual_hosts["late~"].incarnation > first.virtual_hosts["late~"].incarnation > 0

@@ -286,6 +286,10 @@ async def _mirrors(call: Caller) -> None:
     await call("Mirrors.SignRecords")
     await call("Mirrors.FenceMirror", topic="mirrored", partition=0)
     await call("Mirrors.PromoteTopic", topic="mirrored")
+    assert (await call("Mirrors.DescribeLineage", topic="mirrored")).promoted_at == [5, 0]
+    await call("Mirrors.DemoteTopic", topic="mirrored", mirror_source="pending failback to another cluster", epoch=1)
+    await call("Mirrors.DemotePartition", topic="mirrored", partition=0, epoch=1)
+    await call("Mirrors.ReplaceTopic", topic="mirrored", mirror_source="another cluster", epoch=1, partitions=1)
 
 
 async def _backup(call: Caller) -> None:

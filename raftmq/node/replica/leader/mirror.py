@@ -1,5 +1,5 @@
 """The leader's side of a mirrored partition: accepting the mirror's batches, rejecting them once a promotion has begun
-(fencing), and tracking the lag.
+(fencing), rejecting other writers after a demotion, and tracking the lag.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raftmq.common.ids import Offset, Tick
 from raftmq.core.partition.mirror import MirrorState
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.errors import MirrorFenced, PreconditionFailed
+from raftmq.errors import MirrorFenced, PreconditionFailed, TopicReadOnly
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import mirrors_pb2
 
@@ -77,8 +77,33 @@ class MirrorLeader:
         """Record that the last entry of the log is a mirrored batch."""
         self._proposed = replace(self._state, end_offset=self._replica.end_offset)
 
-    def fence_proposed(self) -> None:
-        self._proposed = replace(self._state, is_fenced=True)
+    def fence_proposed(self, epoch: int) -> None:
+        self._proposed = self._state.fenced(epoch)
+
+    def demotion_proposed(self, epoch: int) -> None:
+        """Record that the last entry of the log is a demotion. Earlier reports are about another source."""
+        self._proposed = self._state.demoted(epoch, self._replica.end_offset)
+        self._report, self.failed_groups, self.comparison = None, 0, None
+
+    @property
+    def is_demoted(self) -> bool:
+        return self._state.is_demoted
+
+    def expect_writable(self) -> None:
+        if self._state.is_demoted:
+            raise TopicReadOnly("the topic has become a mirror, and is read-only until it is promoted", field="topic")
+
+    def is_settled(self) -> bool:
+        """Return whether only a mirror can extend the log of this demoted partition, and may do so at its end. The
+        markers of transactions that were open at the demotion are still appended after it.
+        """
+        machine = self._replica.machine
+        assert isinstance(machine, PartitionMachine)
+        return (
+            self.applied.is_demoted
+            and self._state.accepts(self._replica.end_offset)
+            and all(state.transaction is None for _, state in machine.producers)
+        )
 
     def report(
         self, source_end_offset: Offset, now: Tick, failed_groups: int, comparison: mirrors_pb2.Comparison | None

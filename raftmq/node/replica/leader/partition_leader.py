@@ -27,6 +27,7 @@ from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import EntryKind, earlier
 from raftmq.core.records.batch import (
     BATCH_VERSION,
+    MIRRORED_VERSION,
     VERDICTS_VERSION,
     CheckedBatch,
     PlainRecords,
@@ -46,6 +47,7 @@ from raftmq.errors import (
     Overloaded,
     QueueFull,
     RaftmqError,
+    TopicReadOnly,
     Unavailable,
     UnexpectedOffset,
     UnknownProducer,
@@ -319,6 +321,8 @@ class PartitionLeader:
         self._await_ack(pending, now)
 
     def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
+        if batch.version != MIRRORED_VERSION:
+            self.mirror.expect_writable()
         if room is not None:
             if room.settled:  # acknowledgements are stored in the batch's header, so they count toward its size
                 batch = replace(batch, header_bytes=draft.inline)
@@ -435,6 +439,8 @@ class PartitionLeader:
         known = self._overlay.producer(end.producer_id, log_tick)
         if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
             return False
+        if self.mirror.is_demoted and (known is None or known.transaction is None):
+            return False  # the marker would take an offset that belongs to the mirror's source
         marker = transaction_end(
             end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
         )
@@ -452,6 +458,7 @@ class PartitionLeader:
         register, or register again, with the transaction's coordinator.
         """
         assert self._overlay is not None
+        self.mirror.expect_writable()
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
         if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
@@ -552,10 +559,11 @@ class PartitionLeader:
         stamp = self.group.stamp(now, wall_ms)
         offset = self.group.end_offset
         try:
+            self.mirror.expect_writable()
             draft = Proposal(BATCH_VERSION, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
             index = self._shared_index = self._propose(draft)
             self._shared_at, self._shared_in_flight, self._shared_by = now, True, len(appends)
-        except (NoLeader, Overloaded) as error:
+        except (NoLeader, Overloaded, TopicReadOnly) as error:
             for append in appends:
                 append.done(type(error)(error.message, retry_after_ms=error.retry_after_ms))
             return

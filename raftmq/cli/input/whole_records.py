@@ -1,0 +1,77 @@
+"""Reads whole records from JSON lines, as ``raftmq consume --json`` and ``raftmq mirror failback`` write them."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raftmq.cli.input import line_reader
+from raftmq.cli.input.line_splitter import RowError
+from raftmq.cli.input.record_parser import json_fields
+from raftmq.core.records.header_signatures import SEAL_HEADERS
+
+
+class WholeRecord(NamedTuple):
+    value: bytes | None
+    key: bytes | None
+    partition: int | None
+    headers: list[tuple[str, bytes]]
+    timestamp_ms: int | None
+    deliver_at_ms: int
+    expires_at_ms: int
+    priority: int
+
+
+async def read_records(files: Sequence[Path], *, quiet: bool = False) -> AsyncIterator[WholeRecord]:
+    """Yield the records of `files`. An invalid line raises CommandError."""
+    for file in files:
+        number = 0
+        async for chunk in line_reader.read_lines([file], quiet=quiet):
+            for line in chunk:
+                number += 1
+                try:
+                    if line.strip():
+                        yield parse(line)
+                except RowError as error:
+                    raise line_reader.faulty(file, error, number) from None
+
+
+def parse(line: bytes) -> WholeRecord:
+    """Convert a line to a record. Seals are left out, because only a node may set them. Raises RowError."""
+    fields = json_fields(line)
+    if "value" not in fields and "value_base64" not in fields:
+        raise RowError("a record needs the field value or value_base64")
+    headers = fields.get("headers", [])
+    if not (
+        isinstance(headers, list) and all(isinstance(one, dict) and isinstance(one.get("name"), str) for one in headers)
+    ):
+        raise RowError("headers must be a list of objects with a name and a value")
+    return WholeRecord(
+        _bytes(fields, "value"),
+        _bytes(fields, "key"),
+        _number(fields, "partition"),
+        [(one["name"], _bytes(one, "value") or b"") for one in headers if one["name"] not in SEAL_HEADERS],
+        _number(fields, "timestamp_ms") or None,
+        _number(fields, "deliver_at_ms") or 0,
+        _number(fields, "expires_at_ms") or 0,
+        _number(fields, "priority") or 0,
+    )
+
+
+def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
+    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    try:
+        if encoded is not None:
+            return base64.b64decode(encoded, validate=True)
+        return None if text is None else str.encode(text)
+    except (TypeError, ValueError):
+        raise RowError(f"{name} must be a string, and {name}_base64 must be valid Base64") from None
+
+
+def _number(fields: dict[str, Any], name: str) -> int | None:
+    value = fields.get(name)
+    if value is None or type(value) is int:
+        return value
+    raise RowError(f"{name} must be an integer")

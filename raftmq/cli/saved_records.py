@@ -1,0 +1,114 @@
+"""The files in which a failback saves records: JSON lines, in the format of ``raftmq consume --json``."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+from urllib.parse import quote
+
+from google.protobuf.json_format import MessageToDict
+
+from raftmq.cli.commands.consume import bytes_field
+from raftmq.mirror.record_comparison import Unmatched
+from raftmq.node.storage.sync_checkpoint import sync_directory
+from raftmq.v1 import exchanges_pb2
+
+DIVERGED, REMOVED, BINDINGS = "diverged.jsonl", "removed.jsonl", "bindings.jsonl"
+
+
+@dataclass
+class SavedFile:
+    topic: str
+    path: Path
+    count: int = 0
+
+
+class FileArchive:
+    """Saves into a new directory within `parent`, so that no run overwrites the files of another. The directory is
+    created when it is first needed, and only its owner can read it. Methods raise OSError.
+    """
+
+    def __init__(self, parent: Path) -> None:
+        self.files: list[SavedFile] = []
+        self._parent = parent.absolute()
+        self._directory: Path | None = None
+
+    async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None:
+        writers: dict[str, _Writer] = {}
+        try:
+            async for one in records:
+                name = DIVERGED if one.has_diverged else REMOVED
+                if name not in writers:
+                    writers[name] = self._writer(topic, name)
+                writers[name].write(_document(topic, one))
+            self.files += [writer.commit() for writer in writers.values()]
+        finally:
+            for writer in writers.values():
+                writer.close()
+
+    def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None:
+        if not bindings:
+            return
+        writer = self._writer(topic, BINDINGS)
+        try:
+            for binding in bindings:
+                writer.write(MessageToDict(binding, preserving_proto_field_name=True))
+            self.files.append(writer.commit())
+        finally:
+            writer.close()
+
+    def _writer(self, topic: str, name: str) -> _Writer:
+        if self._directory is None:
+            self._directory = Path(tempfile.mkdtemp(prefix=time.strftime("failback-%Y%m%d-%H%M%S-"), dir=self._parent))
+            sync_directory(self._parent)
+        folder = self._directory / quote(topic, safe="")
+        folder.mkdir(exist_ok=True)
+        sync_directory(self._directory)
+        return _Writer(SavedFile(topic, folder / name))
+
+
+class _Writer:
+    """Writes a file that gets its name only when it is complete and durable."""
+
+    def __init__(self, saved: SavedFile) -> None:
+        self._saved = saved
+        self._partial = saved.path.with_suffix(".partial")
+        self._file: BinaryIO = self._partial.open("xb")
+
+    def write(self, document: dict[str, object]) -> None:
+        self._file.write(json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n")
+        self._saved.count += 1
+
+    def commit(self) -> SavedFile:
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        self._partial.rename(self._saved.path)
+        sync_directory(self._saved.path.parent)
+        return self._saved
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def _document(topic: str, found: Unmatched) -> dict[str, object]:
+    record = found.record
+    options = {name: getattr(record, name) for name in ("deliver_at_ms", "expires_at_ms", "priority")}
+    return {
+        "topic": topic,
+        "partition": found.partition,
+        "offset": found.offset,
+        **bytes_field("key", record.key if record.HasField("key") else None),
+        **bytes_field("value", record.value if record.HasField("value") else None),
+        "headers": [
+            {"name": one.name, **bytes_field("value", None if one.no_value else one.value)} for one in record.headers
+        ],
+        "timestamp_ms": record.timestamp_ms,
+        "append_time_ms": record.source_append_time_ms,
+        **{name: value for name, value in options.items() if value},
+    }

@@ -1,0 +1,284 @@
+"""Turns the topics of an old cluster into mirrors of the copies that were promoted in a new one.
+
+    writable ──demote──> pending ──compare, save──┬──rewind positions──> a mirror with its records
+                                                  └──replace───────────> an empty mirror
+
+These rules keep a failback from losing a record:
+
+- A promotion records its source and the end of each partition. Only a topic that is that source is failed back, and
+  only its offsets below those ends count as shared, whatever the later ones hold.
+- A topic is compared only after every partition has committed its demotion, and has no open transaction.
+- While the failback is pending, the topic names a source that no mirror has. So nothing is copied to it, and no
+  deletion is either, until its records are saved.
+- A record is saved durably before anything can delete it, unless it was read from the new cluster too.
+
+All progress is in the old cluster's metadata, so an interrupted failback can simply be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from raftmq.client.client import Client
+from raftmq.common import grpc_status
+from raftmq.core.metadata.mirror_demotion import PENDING
+from raftmq.errors import GroupNotEmpty, UnknownGroup
+from raftmq.mirror.connection import Connection
+from raftmq.mirror.definitions import Bindings
+from raftmq.mirror.raftmq_source import RaftmqSource
+from raftmq.mirror.record_comparison import TopicReader, Unmatched, unmatched_records
+from raftmq.mirror.source import Bounds, MirrorError, Source, SourceGroup, SourceTopic
+from raftmq.v1 import exchanges_pb2, groups_pb2, mirrors_pb2
+
+TAIL_OFFSETS = 100
+"""How many of a partition's last offsets are compared, to detect a cluster that was restored and has grown again."""
+
+
+class Archive(Protocol):
+    """Stores what only the old cluster has. It must be durable when a method returns."""
+
+    async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None: ...
+
+    def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None: ...
+
+
+@dataclass(frozen=True)
+class Descent:
+    """A topic of the old cluster, and its promoted copy in the new one."""
+
+    old: SourceTopic
+    new: SourceTopic
+    promoted_at: Sequence[int]
+    epoch: int
+    """The epoch of the old topic's demotion. It exceeds that of the new topic, which orders their promotions."""
+
+
+@dataclass
+class Plan:
+    topics: list[Descent] = field(default_factory=list)
+    finished: list[str] = field(default_factory=list)
+    """The topics that already mirror the new cluster."""
+    only_old: list[str] = field(default_factory=list)
+    refused: dict[str, str] = field(default_factory=dict)
+    """Why each of these topics cannot be failed back."""
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """A read-only topic whose own records have been saved."""
+
+    descent: Descent
+    full_copy_reason: str
+    """Why the topic must be replaced with an empty one, or "" if it keeps its records."""
+    queue_positions: Mapping[tuple[str, int], int]
+    """Where each queue group continues, by its name and partition."""
+
+
+class Failback:
+    """Fails topics back from the raftmq cluster `new` to the cluster of `client`."""
+
+    def __init__(self, new: Source, client: Client, archive: Archive) -> None:
+        assert new.cluster is not None, "only a raftmq cluster records its promotions"
+        self._new, self._new_cluster = new, new.cluster
+        self._old, self._old_cluster = RaftmqSource(client), Connection(client)
+        self._archive = archive
+        self._groups: list[SourceGroup] = []
+        self._own_bindings: list[exchanges_pb2.BindRequest] = []
+
+    async def plan(self, is_selected: Callable[[str], bool]) -> Plan:
+        """Find the topics to fail back, without changing anything."""
+        plan = Plan()
+        copies = {topic.name: topic for topic in await self._new.topics(is_selected)}
+        for old in sorted(await self._old.topics(is_selected), key=lambda topic: topic.name):
+            if (new := copies.get(old.name)) is None:
+                plan.only_old.append(old.name)
+                continue
+            ours, theirs = await _lineage(self._old_cluster, old), await _lineage(self._new_cluster, new)
+            if ours.mirror_source == new.identity:
+                plan.finished.append(old.name)
+            elif objection := _objection(old, ours, new, theirs):
+                plan.refused[old.name] = objection
+            else:
+                epoch = ours.epoch if ours.mirror_source else max(ours.epoch, theirs.epoch) + 1
+                plan.topics.append(Descent(old, new, theirs.promoted_at, epoch))
+        return plan
+
+    async def prepare(self, topics: Sequence[Descent]) -> list[Prepared]:
+        """Make the topics read-only, compare them, and save what only they have. This deletes nothing."""
+        for descent in topics:
+            await self._demote(descent, PENDING + descent.new.identity)
+        names = {descent.old.name for descent in topics}
+        current = {topic.name: topic for topic in await self._old.topics(names.__contains__)}
+        self._groups = await self._new.consumer_groups(names)
+        shared = await Bindings().export(self._new_cluster)
+        self._own_bindings = [
+            one for key, one in (await Bindings().export(self._old_cluster)).items() if key not in shared
+        ]
+        prepared = []
+        for descent in topics:
+            old = current.get(descent.old.name)
+            lineage = await _lineage(self._old_cluster, descent.old)
+            if old is None or (old.topic_id, old.partitions) != (lineage.topic_id, lineage.partitions):
+                raise _changed(descent.old)
+            prepared.append(await self._prepare(Descent(old, descent.new, descent.promoted_at, descent.epoch)))
+        return prepared
+
+    async def finish(self, prepared: Prepared) -> None:
+        """Let a mirror copy to the topic. If it needs a full copy, this deletes its records."""
+        descent = prepared.descent
+        old, new = descent.old, descent.new
+        if prepared.full_copy_reason:
+            request = mirrors_pb2.ReplaceTopicRequest(
+                topic=old.name,
+                topic_id=old.topic_id,
+                mirror_source=new.identity,
+                epoch=descent.epoch,
+                partitions=new.partitions,
+            )
+            await self._old_cluster.write(lambda node: node.mirrors.ReplaceTopic, request)
+            return
+        await self._demote(descent, PENDING + new.identity)  # fails if the topic was promoted since it was compared
+        await self._rewind_offsets(old)
+        for (group, partition), offset in prepared.queue_positions.items():
+            await self._old_cluster.client.queues.seek(
+                old.name, group, offset, partitions=[partition], topic_id=old.topic_id
+            )
+        await self._demote(descent, new.identity)
+
+    async def _demote(self, descent: Descent, source: str) -> None:
+        request = mirrors_pb2.DemoteTopicRequest(
+            topic=descent.old.name, topic_id=descent.old.topic_id, mirror_source=source, epoch=descent.epoch
+        )
+        await self._old_cluster.read(lambda node: node.mirrors.DemoteTopic, request)
+
+    # -- comparing ---------------------------------------------------------------------------------------------------
+
+    async def _prepare(self, descent: Descent) -> Prepared:
+        old, new = descent.old, descent.new
+        ours = await self._old.bounds(old, range(old.partitions))
+        queues = await self._new.queue_positions(new)
+        theirs = await self._new.bounds(new, range(new.partitions))
+        if (len(ours), len(theirs)) != (old.partitions, new.partitions):
+            raise _changed(old)
+        shared_ends = dict.fromkeys(ours, 0)
+        shared_ends |= {at: min(end, theirs[at].end) for at, end in enumerate(descent.promoted_at) if at in theirs}
+        positions = {
+            (group, number): min(position.offset, ours[number].end)
+            for number in ours
+            for group, position in queues.get(number, {}).items()
+        }
+
+        async def unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[Unmatched, None]:
+            readers = TopicReader(self._old, old), TopicReader(self._new, new)
+            for number in sorted(ours):
+                async with aclosing(unmatched_records(*readers, number, offsets(number), shared_ends[number])) as found:
+                    async for one in found:
+                        yield one
+
+        def tail(number: int) -> range:
+            return range(
+                max(ours[number].start, theirs[number].start, ours[number].end - TAIL_OFFSETS), ours[number].end
+            )
+
+        reason = ""
+        if old.partitions > new.partitions:
+            reason = "it has more partitions than in the new cluster"
+        elif any(bounds.end > shared_ends[number] for number, bounds in ours.items()):
+            reason = "it has offsets that were not copied before the promotion"
+        elif self._lacks_messages(old, ours, theirs, positions):
+            reason = "it has removed messages that groups in the new cluster have not finished"
+        elif [one async for one in unmatched(tail) if one.has_diverged or not new.is_compacted]:
+            reason = "its last records differ from those in the new cluster"
+
+        def endangered(number: int) -> range:
+            """A mirror deletes what its source has deleted, and a seek drops the messages that are outside the log."""
+            start, end = ours[number]
+            return range(end if reason else min(end, max(start, theirs[number].start)))
+
+        async with aclosing(unmatched(endangered)) as records:
+            await self._archive.save_records(old.name, records)
+        self._archive.save_bindings(old.name, [one for one in self._own_bindings if one.binding.topic == old.name])
+        return Prepared(descent, reason, {key: at for key, at in positions.items() if key[0] in old.queue_groups})
+
+    def _lacks_messages(
+        self,
+        old: SourceTopic,
+        ours: Mapping[int, Bounds],
+        theirs: Mapping[int, Bounds],
+        positions: Mapping[tuple[str, int], int],
+    ) -> bool:
+        """Return whether a group of the new cluster needs a record that the old topic can no longer deliver. Queues do
+        not read the compacted part of a log, which may reach to its end.
+        """
+        return any(
+            offset < (ours[number].end if old.is_compacted else ours[number].start)
+            for (_, number), offset in positions.items()
+        ) or any(
+            max(commit.offset, theirs[number].start) < ours[number].start
+            for group in self._groups
+            for (name, number), commit in group.commits.items()
+            if name == old.name and number in ours
+        )
+
+    # -- positions ---------------------------------------------------------------------------------------------------
+
+    async def _rewind_offsets(self, old: SourceTopic) -> None:
+        """Move back the committed offsets that are ahead of the new cluster's, because a mirror would keep them."""
+        for group in self._groups:
+            wanted = {key: commit for key, commit in group.commits.items() if key[0] == old.name}
+            try:
+                present = await self._old_cluster.committed(group.name) if wanted else {}
+            except UnknownGroup:
+                continue
+            offsets = [
+                groups_pb2.OffsetToCommit(
+                    topic=old.name, topic_id=old.topic_id, partition=key[1], offset=offset, metadata=metadata
+                )
+                for key, (offset, metadata) in wanted.items()
+                if key in present and present[key].offset > offset
+            ]
+            if not offsets:
+                continue
+            request = groups_pb2.CommitOffsetsRequest(group=group.name, offsets=offsets, rewind=True, from_mirror=True)
+            try:
+                response = await self._old_cluster.write(lambda node: node.groups.CommitOffsets, request)
+            except GroupNotEmpty:
+                raise MirrorError(
+                    f"the offsets of consumer group {group.name} must move back, but it has members in this cluster",
+                    "stop them, and run the command again",
+                ) from None
+            if response.refused:
+                raise grpc_status.from_message(response.refused[0].error)
+
+
+async def _lineage(cluster: Connection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
+    request = mirrors_pb2.DescribeLineageRequest(topic=topic.name)
+    lineage = await cluster.read(lambda node: node.mirrors.DescribeLineage, request)
+    if lineage.topic_id != topic.topic_id:
+        raise _changed(topic)
+    return lineage
+
+
+def _changed(topic: SourceTopic) -> MirrorError:
+    return MirrorError(f"topic {topic.name} was recreated or got new partitions meanwhile", "run the command again")
+
+
+def _objection(
+    old: SourceTopic,
+    ours: mirrors_pb2.DescribeLineageResponse,
+    new: SourceTopic,
+    theirs: mirrors_pb2.DescribeLineageResponse,
+) -> str:
+    """Return why `new` is not the latest promoted copy of `old`, or "" if it is."""
+    if theirs.mirror_source:
+        return "it has not been promoted in the source"
+    if ours.mirror_source not in ("", PENDING + new.identity):
+        return f"it is a mirror of another topic ({ours.mirror_source})"
+    if ours.promoted_from == new.identity and (theirs.promoted_from != old.identity or ours.epoch > theirs.epoch):
+        return "it was last promoted in this cluster, so --from-raftmq and --bootstrap may be swapped"
+    if theirs.promoted_from != old.identity:
+        return "the source's topic is not a promoted copy of it, or was promoted before cluster version 14"
+    return ""

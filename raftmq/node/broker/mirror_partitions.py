@@ -1,0 +1,52 @@
+"""Gives the methods of the Mirrors service access to the partitions that this node leads."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftmq.common.ids import GroupId, Tick
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.partition import commands
+from raftmq.errors import NoLeader, NotReady
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.leader.mirror import MirrorLeader
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.partition_reader import complete_future, led, until_serving
+
+LIMIT_MS = 30_000
+
+
+def expect_epoch(topic: TopicRecord, epoch: int) -> None:
+    """Raise NotReady unless this node knows `topic` as a mirror in `epoch`, which it may not have learned yet."""
+    if not topic.mirror_source or topic.mirror_epoch != epoch:
+        raise NotReady(f"this node does not know topic {topic.name} as a mirror in epoch {epoch}", field="epoch")
+
+
+class MirroredPartitions:
+    def __init__(self, view: MetadataView, clock: Clock) -> None:
+        self._view = view
+        self._clock = clock
+
+    def leader(self, group: GroupId) -> MirrorLeader:
+        """Return the object that manages mirroring for a partition that this node leads. Raises NoLeader if this node
+        was only just elected.
+        """
+        replica = led(self._view.local_partitions.replicas, group)
+        if replica.leadership is None or not replica.can_serve():
+            raise NoLeader("this node has only just been elected leader: try again")
+        return replica.leadership.mirror
+
+    async def until_serving(self, group: GroupId, context: CallContext) -> None:
+        deadline = Tick(self._clock.tick() + context.within(LIMIT_MS))
+        await until_serving(self._view.local_partitions.replicas, self._clock, group, deadline)
+
+    def propose(self, group: GroupId, command: commands.PartitionCommand) -> asyncio.Future[object]:
+        """Append a command to the log at once, and return a future that completes when it is applied."""
+        partitions = self._view.local_partitions
+        stamp = led(partitions.replicas, group).stamp(self._clock.tick(), self._clock.wall_ms())
+        applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+        partitions.begin_command(group, draft, lambda answer: complete_future(applied, answer))
+        return applied
