@@ -309,7 +309,8 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Mirrors.FenceMirror": (_topic(ALTER),),
     "Mirrors.PromoteTopic": (_topic(ALTER),),
     "Mirrors.DescribeLineage": (_topic(DESCRIBE),),
-    "Mirrors.DemoteTopic": (_topic(ALTER),),
+    # A mirror's reports can then make the topic's queues skip messages.
+    "Mirrors.DemoteTopic": (_topic(ALTER), _topic(DELETE)),
     "Mirrors.DemotePartition": (_topic(ALTER),),
     "Mirrors.ReplaceTopic": (_topic(ALTER), _topic(DELETE), _topic(CREATE)),
     "Mirrors.VerifySeals": (_topic(READ),),
