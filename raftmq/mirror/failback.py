@@ -34,7 +34,7 @@ from raftmq.mirror.source import Bounds, MirrorError, Source, SourceGroup, Sourc
 from raftmq.v1 import exchanges_pb2, groups_pb2, mirrors_pb2
 
 TAIL_OFFSETS = 100
-"""How many of a partition's last offsets are compared, to detect a cluster that was restored and has grown again."""
+"""How many of a partition's last offsets are compared, to detect a log that was truncated and has grown again."""
 
 
 class Archive(Protocol):
