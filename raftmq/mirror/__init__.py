@@ -13,6 +13,7 @@ conditional on it (``core.partition.mirror``). So a mirror may be killed at any 
 ``seal_renewal``      has the destination vouch for the senders and origins that the source vouched for
 ``offset_sync``       copies committed offsets
 ``topic_sync``        copies a topic's settings and queue groups, and reports its lag
+``queue_sync``        copies and compares a queue group's finished messages and dead letters, through ``queue_calls``
 ``state_catalog``     lists every kind of replicated state, and what a mirror does with it
 ``definitions``       exports and applies virtual hosts, exchanges, bindings, policies, users, ACLs and quotas
 ``definition_scope``  decides which of them belong to the selected topics

@@ -189,6 +189,9 @@ class KafkaSource:
         except KafkaException as error:
             raise translate(error.args[0]) from None
 
+    def queue(self, topic: SourceTopic, partition: int, group: str) -> None:
+        return None
+
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         return {}
 

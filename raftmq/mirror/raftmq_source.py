@@ -16,6 +16,7 @@ from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
 from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import Connection
+from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.rpc_helpers import for_each
 from raftmq.mirror.source import Bounds, Commit, MirrorError, QueuePosition, Slice, SourceGroup, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
@@ -135,6 +136,9 @@ class RaftmqSource:
         request = groups_pb2.ListConsumerGroupsRequest()
         listed = await self._connection.read(lambda node: node.groups.ListConsumerGroups, request)
         return await for_each(listed.groups, describe)
+
+    def queue(self, topic: SourceTopic, partition: int, group: str) -> QueueCalls:
+        return QueueCalls(self._connection, topic.name, topic.topic_id, partition, group)
 
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         counts: dict[int, dict[str, queue_pb2.QueueCounts]] = {}

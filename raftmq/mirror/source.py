@@ -12,6 +12,7 @@ from raftmq.settings import QueueSettings
 
 if TYPE_CHECKING:
     from raftmq.mirror.connection import Connection
+    from raftmq.mirror.queue_calls import QueueCalls
 
 Partition = tuple[str, int]
 """A topic name and a partition number."""
@@ -151,6 +152,9 @@ class Source(Protocol):
         """
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]: ...
+
+    def queue(self, topic: SourceTopic, partition: int, group: str) -> QueueCalls | None:
+        """Return the requests that read a queue group's state, or None if the source has no queue groups."""
 
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         """Return the position of each queue group, by partition and name."""

@@ -67,8 +67,13 @@ STATES = (
         limit="A committed offset that is deleted in the source stays in the copy.",
         applies_to_kafka=True,
     ),
-    State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", compared_by="topic_sync"),
-    State(Kind.DEAD_LETTERS, "StateKind.QUEUE_PARKED StateKind.QUEUE_PARKED_PAGE", compared_by="topic_sync"),
+    State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", copied_by="queue_sync", compared_by="topic_sync"),
+    State(
+        Kind.DEAD_LETTERS,
+        "StateKind.QUEUE_PARKED StateKind.QUEUE_PARKED_PAGE",
+        copied_by="queue_sync",
+        compared_by="topic_sync",
+    ),
     State(
         Kind.VIRTUAL_HOSTS,
         "MetadataImage.virtual_hosts MetadataImage.virtual_host_settings",
@@ -121,8 +126,8 @@ STATES = (
     State(
         Kind.DELIVERIES,
         "StateKind.QUEUE_LEASE StateKind.QUEUE_RECORDS",
-        limit="Delivery counts and retry delays are not copied, and messages in flight are delivered again. "
-        "A message that was not sent through SQS gets a new SQS MessageId.",
+        limit="Delivery counts are copied only for dead letters. Retry delays are not copied, and messages in flight "
+        "are delivered again. A message that was not sent through SQS gets a new SQS MessageId.",
     ),
     State(
         Kind.DEDUPLICATION,

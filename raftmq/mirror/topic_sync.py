@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import product
 
 from raftmq.common.health.types import TopicDescription
 from raftmq.errors import (
@@ -20,6 +21,8 @@ from raftmq.errors import (
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.partition_copier import PartitionCopier
+from raftmq.mirror.queue_calls import QueueCalls
+from raftmq.mirror.queue_sync import Copied, Differences, QueueCopier
 from raftmq.mirror.rpc_helpers import for_each, is_transient
 from raftmq.mirror.source import Bounds, QueuePosition, Source, SourceTopic
 from raftmq.settings import QueueSettings
@@ -35,6 +38,8 @@ class MirroredTopic:
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
     queue_groups: set[str] = field(default_factory=set)
     """The queue groups that have been copied."""
+    queue_copiers: dict[tuple[int, str], QueueCopier] = field(default_factory=dict)
+    """By partition and queue group."""
     deleted_before: dict[int, int] = field(default_factory=dict)
     """The log start offsets that have been copied, by partition."""
     findings: list[Finding] | None = None
@@ -127,16 +132,38 @@ class TopicSync:
         if not all(copier.has_started for copier in mirrored.copiers):
             return  # a copier may still need the previous report, to tell whether records were lost
         numbers = range(len(mirrored.copiers))
-        positions = await self._source.queue_positions(mirrored.source)
+        copied = await self._copy_queues(mirrored)
+        positions: dict[int, dict[str, QueuePosition]] = {}
+        if len(copied) < len(numbers) * len(mirrored.source.queue_groups):
+            for number, groups in (await self._source.queue_positions(mirrored.source)).items():
+                positions[number] = {group: one for group, one in groups.items() if (number, group) not in copied}
         bounds = await self._source.bounds(mirrored.source, numbers)
-        findings = [*mirrored.findings, *_queue_differences(mirrored.topic.name, positions), *shared]
+        name = mirrored.topic.name
+        findings = [*mirrored.findings, *_copy_differences(name, copied), *_queue_differences(name, positions), *shared]
+        starts = {number: bounds[number].start for number in numbers}
+        for (number, _), one in copied.items():
+            starts[number] = min(starts[number], one.position)
 
         async def report(number: int) -> None:
             offsets = {group: position.offset for group, position in positions.get(number, {}).items()}
+            needed = Bounds(starts[number], bounds[number].end)
             with suppress(MirrorFenced):
-                await self._report_partition(mirrored, number, bounds[number], offsets, failed_groups, findings)
+                await self._report_partition(mirrored, number, needed, offsets, failed_groups, findings)
 
         await for_each(numbers, report)
+
+    async def _copy_queues(self, mirrored: MirroredTopic) -> dict[tuple[int, str], Copied]:
+        """Copy the finished messages and dead letters of a topic's queue groups. The result leaves out the partitions
+        and groups of which only the position can be copied.
+        """
+        topic, before, copiers = mirrored.topic, mirrored.queue_copiers, dict[tuple[int, str], QueueCopier]()
+        for key in product(range(len(mirrored.copiers)), sorted(mirrored.queue_groups)):
+            if source := self._source.queue(mirrored.source, *key):
+                copy = QueueCalls(self._destination, topic.name, topic.topic_id, *key)
+                copiers[key] = before.get(key) or QueueCopier(source, copy)
+        mirrored.queue_copiers = copiers
+        results = await for_each(copiers.values(), QueueCopier.run)
+        return {key: result for key, result in zip(copiers, results, strict=True) if result is not None}
 
     async def _report_partition(
         self,
@@ -147,8 +174,8 @@ class TopicSync:
         failed_groups: int,
         findings: Sequence[Finding],
     ) -> None:
-        """Report a source partition's end offset, and the first unacknowledged offset of each of its queues, to the
-        destination cluster. Then delete the copied records that the source has deleted.
+        """Report a source partition's end offset, and the `positions` of the queues that are copied only by position,
+        to the destination cluster. Then delete the copied records that the source has deleted.
 
         A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
         trimmed past the first of them.
@@ -166,9 +193,25 @@ class TopicSync:
                     mirrored.deleted_before[number] = start
 
 
+def _copy_differences(topic: str, copied: Mapping[tuple[int, str], Copied]) -> Iterator[Finding]:
+    totals: dict[str, Differences] = {}
+    for (_, group), one in copied.items():
+        totals[group] = totals.get(group, Differences()).plus(one.differences)
+    for group, total in totals.items():
+        for count, kind, text in (
+            (total.unfinished, Kind.ACKNOWLEDGEMENTS, "has finished messages (up to {:,}) that are not copied yet"),
+            (total.missing, Kind.ACKNOWLEDGEMENTS, "has unfinished messages ({:,}) that the copy cannot deliver"),
+            (total.dead_letters, Kind.DEAD_LETTERS, "has dead letters ({:,}) that differ in the copy"),
+            (total.interrupted, Kind.ACKNOWLEDGEMENTS, "was not compared, because copying it was interrupted"),
+            (total.interrupted, Kind.DEAD_LETTERS, "was not compared, because copying it was interrupted"),
+        ):
+            if count:
+                yield Finding(kind, f"queue group {group} of topic {topic} {text.format(count)}", topic, group)
+
+
 def _queue_differences(topic: str, positions: Mapping[int, Mapping[str, QueuePosition]]) -> Iterator[Finding]:
-    """Count the messages that the copy would deliver although the source would not. A queue of the copy continues at
-    the source's first unfinished message, and treats all later ones as ready.
+    """Count the messages that a queue would deliver again if only its position is copied. It then continues at the
+    source's first unfinished message, and treats all later ones as ready.
     """
     for group in {group for partition in positions.values() for group in partition}:
         found = [partition[group] for partition in positions.values() if group in partition]

@@ -1456,6 +1456,7 @@ class GetServerInfoResponse(_message.Message):
       AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`;
       DescribeLineage, DemoteTopic, DemotePartition, ReplaceTopic,
       `AppendMirroredRequest.mirror_source`, `FenceMirrorRequest.epoch`;
+      ListQueuePages, ReadQueueRange, BeginQueueCopy, WriteQueueRange;
       VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
       `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`.
     """

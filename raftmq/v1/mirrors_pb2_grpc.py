@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from raftmq.v1 import mirrored_queues_pb2 as raftmq_dot_v1_dot_mirrored__queues__pb2
 from raftmq.v1 import mirrors_pb2 as raftmq_dot_v1_dot_mirrors__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -46,6 +47,26 @@ class MirrorsStub:
                 '/raftmq.v1.Mirrors/ReportSource',
                 request_serializer=raftmq_dot_v1_dot_mirrors__pb2.ReportSourceRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_mirrors__pb2.ReportSourceResponse.FromString,
+                _registered_method=True)
+        self.ListQueuePages = channel.unary_unary(
+                '/raftmq.v1.Mirrors/ListQueuePages',
+                request_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesResponse.FromString,
+                _registered_method=True)
+        self.ReadQueueRange = channel.unary_unary(
+                '/raftmq.v1.Mirrors/ReadQueueRange',
+                request_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeResponse.FromString,
+                _registered_method=True)
+        self.BeginQueueCopy = channel.unary_unary(
+                '/raftmq.v1.Mirrors/BeginQueueCopy',
+                request_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyResponse.FromString,
+                _registered_method=True)
+        self.WriteQueueRange = channel.unary_unary(
+                '/raftmq.v1.Mirrors/WriteQueueRange',
+                request_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeResponse.FromString,
                 _registered_method=True)
         self.DescribeMirror = channel.unary_unary(
                 '/raftmq.v1.Mirrors/DescribeMirror',
@@ -110,6 +131,35 @@ class MirrorsServicer:
 
     def ReportSource(self, request, context):
         """Reports the state of a source partition: where it ends, and where its queue groups are.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListQueuePages(self, request, context):
+        """Summarizes which messages of a queue group are unfinished in a partition. The read is linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadQueueRange(self, request, context):
+        """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BeginQueueCopy(self, request, context):
+        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WriteQueueRange(self, request, context):
+        """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
+        cluster version 14.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -197,6 +247,26 @@ def add_MirrorsServicer_to_server(servicer, server):
                     servicer.ReportSource,
                     request_deserializer=raftmq_dot_v1_dot_mirrors__pb2.ReportSourceRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_mirrors__pb2.ReportSourceResponse.SerializeToString,
+            ),
+            'ListQueuePages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListQueuePages,
+                    request_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesResponse.SerializeToString,
+            ),
+            'ReadQueueRange': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadQueueRange,
+                    request_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeResponse.SerializeToString,
+            ),
+            'BeginQueueCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginQueueCopy,
+                    request_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyResponse.SerializeToString,
+            ),
+            'WriteQueueRange': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteQueueRange,
+                    request_deserializer=raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeResponse.SerializeToString,
             ),
             'DescribeMirror': grpc.unary_unary_rpc_method_handler(
                     servicer.DescribeMirror,
@@ -301,6 +371,114 @@ class Mirrors:
             '/raftmq.v1.Mirrors/ReportSource',
             raftmq_dot_v1_dot_mirrors__pb2.ReportSourceRequest.SerializeToString,
             raftmq_dot_v1_dot_mirrors__pb2.ReportSourceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListQueuePages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/ListQueuePages',
+            raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrored__queues__pb2.ListQueuePagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadQueueRange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/ReadQueueRange',
+            raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrored__queues__pb2.ReadQueueRangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BeginQueueCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/BeginQueueCopy',
+            raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrored__queues__pb2.BeginQueueCopyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteQueueRange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Mirrors/WriteQueueRange',
+            raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeRequest.SerializeToString,
+            raftmq_dot_v1_dot_mirrored__queues__pb2.WriteQueueRangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from raftmq.v1 import mirrored_queues_pb2 as _mirrored_queues_pb2
 from raftmq.v1 import mirrors_pb2 as _mirrors_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -42,6 +43,16 @@ class MirrorsStub:
     """
     ReportSource: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.ReportSourceRequest, _mirrors_pb2.ReportSourceResponse]
     """Reports the state of a source partition: where it ends, and where its queue groups are."""
+    ListQueuePages: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ListQueuePagesRequest, _mirrored_queues_pb2.ListQueuePagesResponse]
+    """Summarizes which messages of a queue group are unfinished in a partition. The read is linearizable."""
+    ReadQueueRange: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ReadQueueRangeRequest, _mirrored_queues_pb2.ReadQueueRangeResponse]
+    """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable."""
+    BeginQueueCopy: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.BeginQueueCopyRequest, _mirrored_queues_pb2.BeginQueueCopyResponse]
+    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+    WriteQueueRange: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.WriteQueueRangeRequest, _mirrored_queues_pb2.WriteQueueRangeResponse]
+    """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
+    cluster version 14.
+    """
     DescribeMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]
@@ -87,6 +98,16 @@ class MirrorsAsyncStub(MirrorsStub):
     """
     ReportSource: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.ReportSourceRequest, _mirrors_pb2.ReportSourceResponse]  # type: ignore[assignment]
     """Reports the state of a source partition: where it ends, and where its queue groups are."""
+    ListQueuePages: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ListQueuePagesRequest, _mirrored_queues_pb2.ListQueuePagesResponse]  # type: ignore[assignment]
+    """Summarizes which messages of a queue group are unfinished in a partition. The read is linearizable."""
+    ReadQueueRange: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ReadQueueRangeRequest, _mirrored_queues_pb2.ReadQueueRangeResponse]  # type: ignore[assignment]
+    """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable."""
+    BeginQueueCopy: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.BeginQueueCopyRequest, _mirrored_queues_pb2.BeginQueueCopyResponse]  # type: ignore[assignment]
+    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+    WriteQueueRange: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.WriteQueueRangeRequest, _mirrored_queues_pb2.WriteQueueRangeResponse]  # type: ignore[assignment]
+    """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
+    cluster version 14.
+    """
     DescribeMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]  # type: ignore[assignment]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]  # type: ignore[assignment]
@@ -141,6 +162,40 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mirrors_pb2.ReportSourceResponse, _abc.Awaitable[_mirrors_pb2.ReportSourceResponse]]:
         """Reports the state of a source partition: where it ends, and where its queue groups are."""
+
+    @_abc_1.abstractmethod
+    def ListQueuePages(
+        self,
+        request: _mirrored_queues_pb2.ListQueuePagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrored_queues_pb2.ListQueuePagesResponse, _abc.Awaitable[_mirrored_queues_pb2.ListQueuePagesResponse]]:
+        """Summarizes which messages of a queue group are unfinished in a partition. The read is linearizable."""
+
+    @_abc_1.abstractmethod
+    def ReadQueueRange(
+        self,
+        request: _mirrored_queues_pb2.ReadQueueRangeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrored_queues_pb2.ReadQueueRangeResponse, _abc.Awaitable[_mirrored_queues_pb2.ReadQueueRangeResponse]]:
+        """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable."""
+
+    @_abc_1.abstractmethod
+    def BeginQueueCopy(
+        self,
+        request: _mirrored_queues_pb2.BeginQueueCopyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrored_queues_pb2.BeginQueueCopyResponse, _abc.Awaitable[_mirrored_queues_pb2.BeginQueueCopyResponse]]:
+        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+
+    @_abc_1.abstractmethod
+    def WriteQueueRange(
+        self,
+        request: _mirrored_queues_pb2.WriteQueueRangeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mirrored_queues_pb2.WriteQueueRangeResponse, _abc.Awaitable[_mirrored_queues_pb2.WriteQueueRangeResponse]]:
+        """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
+        cluster version 14.
+        """
 
     @_abc_1.abstractmethod
     def DescribeMirror(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftmq.v1 import admin_pb2, mirrors_pb2
+from raftmq.v1 import admin_pb2, mirrored_queues_pb2, mirrors_pb2
 from tests.hostile.node import TOPIC
 from tests.hostile.rows import Row, filled, row
 
@@ -26,6 +26,12 @@ def mirror_rows() -> Iterator[Row]:
         yield row(name, "no topic", kind(), INVALID, "topic")
         if "epoch" in kind.DESCRIPTOR.fields_by_name:
             yield row(name, "no epoch", kind(topic=TOPIC), INVALID, "epoch")
+    for method in ("ListQueuePages", "ReadQueueRange", "BeginQueueCopy", "WriteQueueRange"):
+        name, kind = f"{MIRRORS}/{method}", getattr(mirrored_queues_pb2, f"{method}Request")
+        yield row(name, "no topic", kind(), INVALID, "topic")
+        yield row(name, "no partition", kind(topic=TOPIC), INVALID, "partition")
+        failure = ("MIRROR_FENCED", "topic") if method.startswith(("Begin", "Write")) else (INVALID, "group")
+        yield row(name, "an ordinary topic and no group", filled(kind, {"topic": TOPIC, "partition": 0}), *failure)
     yield row(f"{MIRRORS}/VerifySeals", "no topic", mirrors_pb2.VerifySealsRequest(), INVALID, "topic")
     for what, seal in (("an unknown seal", {"name": "x"}), ("a missing record", {"name": "sqs:seal", "record": 1})):
         signing = mirrors_pb2.SignRecordsRequest(records=[{}], seals=[seal])

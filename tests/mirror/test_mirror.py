@@ -424,23 +424,6 @@ def test_skipped_and_deleted_topics_are_differences_but_a_promoted_one_is_not() 
     simulate(scenario)
 
 
-def test_finished_messages_behind_a_dead_letter_are_differences_until_it_is_gone() -> None:
-    async def scenario(client: Client) -> None:
-        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings()})
-        await write(client, b"done", b"dead", b"done too", b"ready")
-        async with mirroring_all(client, TOPIC):
-            first, dead, third = await client.queues.receive(TOPIC, "work", max_messages=3, wait_ms=1_000)
-            await client.queues.settle(TOPIC, "work", [first.token], "ack")
-            assert await differences(client) == []
-            await client.queues.settle(TOPIC, "work", [third.token], "ack")
-            await client.queues.settle(TOPIC, "work", [dead.token], "park")
-            assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY), (Kind.DEAD_LETTERS, COPY)]
-            await client.queues.drop_parked(TOPIC, "work")
-            assert await differences(client) == []
-
-    simulate(scenario)
-
-
 def test_offsets_that_a_group_with_members_rejects_are_a_difference() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "moved"):
@@ -509,22 +492,6 @@ def test_a_table_of_the_copy_has_the_newest_value_of_a_key_that_changed_its_part
         async with client.table(COPY) as table, client.table(TOPIC) as original:
             assert dict(table.items()) == {b"a": b"new", b"b": b"new"}
             assert table.record(b"a").append_time_ms == original.record(b"a").append_time_ms
-
-    simulate(scenario)
-
-
-def test_transaction_markers_in_a_backlog_are_no_difference() -> None:
-    async def scenario(client: Client) -> None:
-        await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings(lease_ms=600_000)})
-        for value in (b"a", b"b", b"c"):
-            async with client.transaction("till") as transaction:
-                await transaction.send(TOPIC, value)
-        async with mirroring_all(client, TOPIC):
-            first, _, last = await client.queues.receive(TOPIC, "work", wait_ms=1_000)
-            await client.queues.settle(TOPIC, "work", [first.token], "ack")
-            assert await differences(client) == []
-            await client.queues.settle(TOPIC, "work", [last.token], "ack")
-            assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY)]
 
     simulate(scenario)
 

@@ -63,7 +63,7 @@ VERSION_FEATURES = {
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
     14: "records in segment files, compact storage of deduplication ids and dead letters, default queue types, routing "
-    "of delayed AMQP messages when they are due, failback of mirrored topics",
+    "of delayed AMQP messages when they are due, mirroring of acknowledgements and dead letters, failback",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -112,6 +112,7 @@ DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
 FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12
+MIRRORED_QUEUES = 14  # leaders of mirrored topics may propose the queue op `Align`
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

@@ -13,6 +13,7 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.command_codec import command_from_proto, command_to_proto
 from raftmq.core.partition.queues.commands import (
+    Align,
     Configure,
     Drop,
     Enqueue,
@@ -62,6 +63,8 @@ MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
 PAGE_VERSION = 11
 """The version of `PageCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
+ALIGN_VERSION = 11
+"""Queue commands with an `Align`. Allowed from ``metadata.feature_gates.MIRRORED_QUEUES`` on."""
 DEMOTE_VERSION = 12
 """`DemoteCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from ``metadata.feature_gates.FAILBACK`` on."""
 NEWEST_VERSION = DEMOTE_VERSION
@@ -166,8 +169,6 @@ def version_of(command: PartitionCommand) -> int:
         return DEMOTE_VERSION
     if not isinstance(command, QueueCommand):
         return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
-    if any(map(_needs_due_version, command.ops)):
-        return DUE_VERSION
     return max(map(_version_of_op, command.ops), default=QUEUE_VERSION)
 
 
@@ -184,6 +185,8 @@ def _needs_due_version(op: QueueOp) -> bool:
 
 
 def _version_of_op(op: QueueOp) -> int:
+    if _needs_due_version(op):
+        return DUE_VERSION
     match op:
         case Settle():
             return SWEEP_VERSION if op.undelivered else QUEUE_VERSION
@@ -203,6 +206,8 @@ def _version_of_op(op: QueueOp) -> int:
             return DEPTHS_VERSION
         case Reserve():
             return RESERVE_VERSION
+        case Align():
+            return ALIGN_VERSION
         case _:
             return QUEUE_VERSION
 

@@ -61,6 +61,7 @@ class QueueOp(_message.Message):
     RESERVE_FIELD_NUMBER: _builtins.int
     SWEEP_FIELD_NUMBER: _builtins.int
     RETIME_FIELD_NUMBER: _builtins.int
+    ALIGN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """Number of the queue group; 0 where the op is not about one."""
     @_builtins.property
@@ -95,6 +96,8 @@ class QueueOp(_message.Message):
     def sweep(self) -> Global___QueueSweep: ...
     @_builtins.property
     def retime(self) -> Global___QueueRetime: ...
+    @_builtins.property
+    def align(self) -> Global___QueueAlign: ...
     def __init__(
         self,
         *,
@@ -115,16 +118,140 @@ class QueueOp(_message.Message):
         reserve: Global___QueueReserve | None = ...,
         sweep: Global___QueueSweep | None = ...,
         retime: Global___QueueRetime | None = ...,
+        align: Global___QueueAlign | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["align", b"align", "cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["align", b"align", "cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve", "sweep", "retime"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve", "sweep", "retime", "align"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
 Global___QueueOp: _TypeAlias = QueueOp  # noqa: Y015
+
+@_typing.final
+class QueueAlign(_message.Message):
+    """From command version 11 on. Records of a mirrored topic get the state that they have in the source."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
+    UNPARKED_FIELD_NUMBER: _builtins.int
+    REDRIVEN_FIELD_NUMBER: _builtins.int
+    REOPENED_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    SKIP_FROM_FIELD_NUMBER: _builtins.int
+    SKIP_TO_FIELD_NUMBER: _builtins.int
+    page: _builtins.int
+    """The bitmaps (little-endian) and the lists are about the 4,096 offsets from 4096 * page on."""
+    finished: _builtins.bytes
+    unparked: _builtins.bytes
+    redriven: _builtins.bytes
+    skip_from: _builtins.int
+    """If the frontier is in [skip_from, skip_to), it moves to skip_to."""
+    skip_to: _builtins.int
+    @_builtins.property
+    def reopened(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueReopened]: ...
+    @_builtins.property
+    def dead_letters(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueCopiedDeadLetter]: ...
+    def __init__(
+        self,
+        *,
+        page: _builtins.int = ...,
+        finished: _builtins.bytes = ...,
+        unparked: _builtins.bytes = ...,
+        redriven: _builtins.bytes = ...,
+        reopened: _abc.Iterable[Global___QueueReopened] | None = ...,
+        dead_letters: _abc.Iterable[Global___QueueCopiedDeadLetter] | None = ...,
+        skip_from: _builtins.int = ...,
+        skip_to: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "finished", b"finished", "page", b"page", "redriven", b"redriven", "reopened", b"reopened", "skip_from", b"skip_from", "skip_to", b"skip_to", "unparked", b"unparked"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueAlign: _TypeAlias = QueueAlign  # noqa: Y015
+
+@_typing.final
+class QueueReopened(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    DELIVER_AT_MS_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    key: _builtins.int
+    lane: _builtins.int
+    size: _builtins.int
+    priority: _builtins.int
+    deliver_at_ms: _builtins.int
+    expires_at_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        key: _builtins.int = ...,
+        lane: _builtins.int = ...,
+        size: _builtins.int = ...,
+        priority: _builtins.int = ...,
+        deliver_at_ms: _builtins.int = ...,
+        expires_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "key", b"key", "lane", b"lane", "offset", b"offset", "priority", b"priority", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueReopened: _TypeAlias = QueueReopened  # noqa: Y015
+
+@_typing.final
+class QueueCopiedDeadLetter(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    PARKED_MS_FIELD_NUMBER: _builtins.int
+    ROUTED_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    REDRIVES_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    reason: _builtins.str
+    error: _builtins.str
+    parked_ms: _builtins.int
+    routed: _builtins.bool
+    attempts: _builtins.int
+    failures: _builtins.int
+    redrives: _builtins.int
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        error: _builtins.str = ...,
+        parked_ms: _builtins.int = ...,
+        routed: _builtins.bool = ...,
+        attempts: _builtins.int = ...,
+        failures: _builtins.int = ...,
+        redrives: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "error", b"error", "failures", b"failures", "offset", b"offset", "parked_ms", b"parked_ms", "reason", b"reason", "redrives", b"redrives", "routed", b"routed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueCopiedDeadLetter: _TypeAlias = QueueCopiedDeadLetter  # noqa: Y015
 
 @_typing.final
 class QueueReserve(_message.Message):

@@ -27,6 +27,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_failback import FailbackMethods
 from raftmq.node.broker.mirror_findings import check_comparison, redact
 from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions, expect_epoch
+from raftmq.node.broker.mirror_queues import MirroredQueueMethods
 from raftmq.node.broker.mirror_seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
@@ -58,6 +59,9 @@ class MirrorService:
             "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
             "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
             **FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
+            **MirroredQueueMethods(
+                self._view, self._queue_groups, self._partition_target, self._partitions.leader
+            ).entries(),
             **SealMethods(self._view).entries(),
         }
 

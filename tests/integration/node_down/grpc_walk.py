@@ -282,6 +282,12 @@ async def _mirrors(call: Caller) -> None:
     await call("Mirrors.AppendMirrored", topic="mirrored", partition=0, end_offset=5)
     await call("Mirrors.ReportSource", topic="mirrored", partition=0, source_end_offset=7)
     assert (await call("Mirrors.DescribeMirror", topic="mirrored")).partitions[0].end_offset == 5
+    queue = {"topic": "mirrored", "partition": 0, "group": "work"}
+    await call("Queue.SetGroup", topic="mirrored", group="work")
+    await call("Mirrors.ListQueuePages", **queue)
+    found = (await call("Mirrors.ReadQueueRange", **queue)).range
+    token = (await call("Mirrors.BeginQueueCopy", **queue)).fencing_token
+    await call("Mirrors.WriteQueueRange", **queue, fencing_token=token, range=found)
     await call("Mirrors.VerifySeals", topic="mirrored")
     await call("Mirrors.SignRecords")
     await call("Mirrors.FenceMirror", topic="mirrored", partition=0)

@@ -35,7 +35,7 @@ LEVELS = {
     "Connections: ListConnections CloseConnection; Queue: MoveBack; Access: AlterScramCredentials; "
     "Mirrors: AppendMirrored ReportSource DescribeMirror FenceMirror PromoteTopic",
     15: "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords DescribeLineage DemoteTopic DemotePartition "
-    "ReplaceTopic",
+    "ReplaceTopic ListQueuePages ReadQueueRange BeginQueueCopy WriteQueueRange",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

@@ -37,6 +37,7 @@ NEWER: dict[str, int] = {
     "BatchHeader.keeps_nulls = 15 TYPE_BOOL": 13,
     "AppliedRow.paging = 12 PagingState": 14,
     "PartitionCommand.page = 11 PageCommand": 14,
+    "QueueOp.align = 19 QueueAlign": 14,
     "state MESSAGE_ID_PAGE = 5": 14,
     "state QUEUE_HELD_PAGE = 28": 14,
     "state QUEUE_PARKED_PAGE = 27": 14,

@@ -10,15 +10,19 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition.queues.commands import (
+    COPIED_DEAD_LETTERS_MAX,
     ERROR_BYTES_MAX,
     GRANT_MAX,
     PROCESSED_KEY_BYTES_MAX,
     REASON_BYTES_MAX,
     SECRET_BYTES,
+    Align,
     Cancel,
     Cause,
     Configure,
+    CopiedDeadLetter,
     DeliveryOptions,
     Drop,
     Enqueue,
@@ -29,6 +33,7 @@ from raftmq.core.partition.queues.commands import (
     QueueOp,
     Redrive,
     Remove,
+    Reopened,
     Reserve,
     Resume,
     Retime,
@@ -38,6 +43,8 @@ from raftmq.core.partition.queues.commands import (
     SettleKind,
     Sweep,
 )
+from raftmq.core.partition.queues.leases import to_bytes
+from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.core.records.state_machine import parse_strictly
@@ -123,6 +130,21 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
             return make(group=group, sweep=sweep)
         case Hold(offset, record):
             return make(hold=queues_pb2.QueueHold(offset=offset, record=record))
+        case Align():
+            return make(group=op.group, align=_align_to_proto(op))
+
+
+def _align_to_proto(op: Align) -> queues_pb2.QueueAlign:
+    return queues_pb2.QueueAlign(
+        page=op.page,
+        finished=to_bytes(op.finished),
+        unparked=to_bytes(op.unparked),
+        redriven=to_bytes(op.redriven),
+        reopened=list(map(to_fields, op.reopened)),
+        dead_letters=list(map(to_fields, op.dead_letters)),
+        skip_from=op.skip_from,
+        skip_to=op.skip_to,
+    )
 
 
 def _enqueue_to_proto(op: Enqueue) -> queues_pb2.QueueIntroduce:
@@ -258,6 +280,36 @@ def _routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
     return Routed(group, offsets, message.remove, ticks)
 
 
+def check_dead_letters(letters: Sequence[CopiedDeadLetter], page: int, allowed: int) -> None:
+    """Raise ValueError unless `letters` can be logged, and ascend within the bitmap `allowed` of `page`."""
+    _require(len(letters) <= COPIED_DEAD_LETTERS_MAX, "too many dead letters")
+    _check_offsets([letter.offset for letter in letters], page, allowed)
+    for letter in letters:
+        is_short = len(letter.reason.encode()) <= REASON_BYTES_MAX and len(letter.error.encode()) <= ERROR_BYTES_MAX
+        _require(is_short, "a dead letter whose reason or error is too long")
+
+
+def _check_offsets(offsets: list[int], page: int, allowed: int) -> None:
+    _require(
+        offsets == sorted(set(offsets)) and all(at >> SHIFT == page and allowed >> at % WIDTH & 1 for at in offsets),
+        "messages that are out of order, finished or in another page",
+    )
+
+
+def _align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
+    bitmaps = (message.finished, message.unparked, message.redriven)
+    _require(max(map(len, bitmaps)) <= WIDTH // 8, "a bitmap that is longer than a page")
+    finished, unparked, redriven = (int.from_bytes(bits, "little") for bits in bitmaps)
+    reopened = tuple([from_message(Reopened, one) for one in message.reopened])
+    letters = tuple([from_message(CopiedDeadLetter, one) for one in message.dead_letters])
+    _check_offsets([one.offset for one in reopened], message.page, ~finished)
+    _require(all(one.priority <= PRIORITY_MAX for one in reopened), "a record whose priority is above the maximum")
+    check_dead_letters(letters, message.page, ~finished)
+    return Align(
+        group, message.page, finished, unparked, redriven, reopened, letters, message.skip_from, message.skip_to
+    )
+
+
 _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "configure": lambda group, message: Configure(
         group, QueueSettings.from_proto(message.settings), Offset(message.start)
@@ -275,6 +327,7 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "resume": lambda group, _: Resume(group),
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
     "routed": _routed,
+    "align": _align,
     "cancel": lambda group, message: Cancel(group, Offset(message.offset)),
     "drop": lambda group, message: Drop(group, Offset(message.below), tuple(message.offsets)),
     "sweep": lambda group, message: Sweep(

@@ -22,6 +22,8 @@ GRANT_MAX = 10_000
 REASON_BYTES_MAX = 256
 ERROR_BYTES_MAX = 4096
 PROCESSED_KEY_BYTES_MAX = 256
+COPIED_DEAD_LETTERS_MAX = 1_024
+"""The maximum number of dead letters in one `Align`."""
 
 
 class SettleKind(IntEnum):
@@ -305,6 +307,56 @@ class Hold:
     """The record, as encoded by ``raftmq.node.replica.queues.record_cache.pack_held``."""
 
 
+@frozen
+class Reopened:
+    """A closed record that becomes open again, with the attributes that `Enqueue` would give it."""
+
+    offset: int
+    key: int = 0
+    lane: int = 0
+    size: int = 0
+    priority: int = 0
+    deliver_at_ms: int = 0
+    expires_at_ms: int = 0
+
+
+@frozen
+class CopiedDeadLetter:
+    """A dead letter as the source of a mirror has it."""
+
+    offset: int
+    reason: str = ""
+    error: str = ""
+    parked_ms: int = 0
+    routed: bool = False
+    attempts: int = 0
+    failures: int = 0
+    redrives: int = 0
+
+
+@frozen
+class Align:
+    """A command that gives records of a mirrored topic the state that they have in the source cluster's queue group.
+
+    The bitmaps and lists are about one page of an ``OffsetSet``. Records that are leased or not enqueued are left
+    alone, and a record is reopened only if it is in the log. The result is Done.
+    """
+
+    group: QueueId
+    page: int = 0
+    finished: int = 0
+    """The bitmap of the records to close."""
+    unparked: int = 0
+    """The bitmap of the dead letters that become deliverable."""
+    redriven: int = 0
+    """The bitmap that says which unparked and reopened records were redriven, and so do not expire."""
+    reopened: Sequence[Reopened] = ()
+    dead_letters: Sequence[CopiedDeadLetter] = ()
+    skip_from: int = 0
+    skip_to: int = 0
+    """If the frontier is in [skip_from, skip_to), the offsets from there to `skip_to` are closed without a read."""
+
+
 QueueOp = (
     Configure
     | Remove
@@ -322,6 +374,7 @@ QueueOp = (
     | Drop
     | Sweep
     | Hold
+    | Align
 )
 
 
@@ -339,6 +392,9 @@ def bytes_at_most(op: QueueOp) -> int:
             return 64 + 10 * len(op.offsets)
         case Routed():
             return 32 + 10 * (len(op.offsets) + len(op.parked_ticks))
+        case Align():
+            texts = sum(64 + 4 * (len(letter.reason) + len(letter.error)) for letter in op.dead_letters)
+            return 2_048 + 64 * len(op.reopened) + texts
         case Grant():
             return 64 + 4 * len(op.worker)
         case _:

@@ -13,7 +13,7 @@ waiting or delayed follows from those and from the time (``reindex``).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, IntEnum
 from functools import partial, reduce
 from heapq import merge
@@ -93,7 +93,8 @@ TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
     RecordState.CLOSED: (),
 }
 """The state changes that one op, or the passing of time, can cause. A ready or delayed record waits again when an
-earlier one of its key is redriven. A seek discards all states and restarts the group.
+earlier one of its key is redriven. A seek discards all states and restarts the group. In a mirrored topic, `Align` may
+make any change.
 """
 
 
@@ -420,6 +421,25 @@ class QueueGroup:
         self.lose(offset, how, now)
         return True
 
+    def take_idle(self, offset: int, now: Now) -> bool:
+        """Remove a record from those that await delivery, and let its key continue without it. Return False, and do
+        nothing, if it is not among them. The caller must give the record a new state.
+        """
+        if not self._withdraw(offset):
+            return False
+        if key := self._leave_key_queue(offset):
+            self._promote(key, now)
+        return True
+
+    def index_reopened(self, offsets: Iterable[int], now: Now) -> None:
+        """Rebuild the expiry timers and size totals around records that were closed and are open again. What is left of
+        them in memory depends on when a replica was started, and must not count again.
+        """
+        self._totals = SizeTotals(self.records.sizes)
+        for page in sorted({offset >> SHIFT for offset in offsets}):
+            self.expiries.forget(page)
+            self._index_expiries(page, now)
+
     def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
         """Discard a record without delivering it, or dead-letter it if the queue group's settings say so for the reason
         `how`. The caller must have removed the record from its previous state.
@@ -547,10 +567,7 @@ class QueueGroup:
         if first < self.expired_below:
             for offset in takewhile(self.expired_below.__gt__, _offsets(first, idle)):
                 self.defer_expiry(offset)
-        if number in records.expires.pages:
-            for offset in _offsets(first, self.open.part(first, WIDTH)):
-                if not self.expiries.has_come(records.expires[offset], offset, now.wall_ms):
-                    self.expiries.add(records.expires[offset], offset)
+        self._index_expiries(number, now)
         has_keys = self.is_ordered and number in records.keys.pages
         due = records.due.stored(number)
         if not (has_keys or due or self.settings.is_fair or number in records.priorities.pages):
@@ -569,6 +586,13 @@ class QueueGroup:
                     self._promote(key, now)
                 else:
                     self._offer(offset, now)
+
+    def _index_expiries(self, page: int, now: Now) -> None:
+        expires = self.records.expires
+        if page in expires.pages:
+            for offset in _offsets(page << SHIFT, self.open.part(page << SHIFT, WIDTH)):
+                if not self.expiries.has_come(expires[offset], offset, now.wall_ms):
+                    self.expiries.add(expires[offset], offset)
 
     def _timers(self, clock: int, page: int) -> Iterator[Moment]:
         """Yield the timers of a page's delayed records: those in log ticks if `clock` is 1, and else the others."""

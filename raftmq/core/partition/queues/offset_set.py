@@ -205,6 +205,12 @@ def members(number: int, bits: int) -> Iterator[int]:
         yield from range(first, after)
 
 
+def page_mask(number: int, first: int, after: int) -> int:
+    """Return the bitmap of the offsets in [first, after) that lie in the page with this `number`."""
+    first, after = max(first, number << SHIFT), min(after, (number + 1) << SHIFT)
+    return _mask(first, after) if first < after else 0
+
+
 def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
     at = number << SHIFT
     while bits:

@@ -9,7 +9,7 @@ from itertools import groupby, islice, takewhile
 from typing import NamedTuple
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
-from raftmq.core.partition.queues import command_handlers, commands, state_codec
+from raftmq.core.partition.queues import alignment, command_handlers, commands, state_codec
 from raftmq.core.partition.queues.commands import (
     DONE,
     QueueAnswer,
@@ -410,6 +410,8 @@ class Queues:
                 return command_handlers.drop(group, op, now)
             case commands.Sweep():
                 return command_handlers.sweep(group, op, bounds.committed, now)
+            case commands.Align():
+                return alignment.align(group, op, *bounds, now)
             case commands.Resume():
                 group.breaker = Breaker()
                 return DONE

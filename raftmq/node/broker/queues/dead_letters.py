@@ -118,7 +118,8 @@ class DeadLetters:
         skipped, and offsets that fail are added to it.
 
         Returns True when done, False if the source partition failed, and None if it is not led here or the group does
-        not forward dead letters.
+        not forward dead letters. A mirrored topic returns False too, because its source forwards them until the
+        promotion.
         """
         while True:
             image = self._view.controller.image
@@ -127,6 +128,8 @@ class DeadLetters:
                 group and found and group.settings.has_dead_letters and self._view.local_partitions.leads(partition)
             ):
                 return None
+            if found[0].mirror_source:
+                return False
             try:
                 if not await self._copy_batch(*found, group, stuck):
                     return True

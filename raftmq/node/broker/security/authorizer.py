@@ -148,6 +148,12 @@ _ADMINISTER = (Need(WRITE, CLUSTER),)
 _WORK = (Need(READ, GROUP, "group", UnknownQueueGroup), _topic(READ))
 _ALTER_QUEUE = (Need(ALTER, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE))
 """Queue groups of different topics may share a name, so changing one also needs access to its topic."""
+_COPY_QUEUE = (
+    _topic(WRITE),
+    _topic(ALTER),
+    Need(ALTER, GROUP, "group", UnknownQueueGroup),
+    _removal(destructive_requests.passes_nothing_over),
+)
 
 NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Broker.Produce": (_topic(WRITE),),
@@ -305,6 +311,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
         _topic(WRITE), _topic(ALTER), Need(ALTER, GROUP, "queue_positions[].group", UnknownQueueGroup),
         _removal(destructive_requests.passes_nothing_over),
     ),
+    "Mirrors.ListQueuePages": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Mirrors.ReadQueueRange": _WORK,
+    "Mirrors.BeginQueueCopy": _COPY_QUEUE,
+    "Mirrors.WriteQueueRange": _COPY_QUEUE,
     "Mirrors.DescribeMirror": (_topic(DESCRIBE),),
     "Mirrors.FenceMirror": (_topic(ALTER),),
     "Mirrors.PromoteTopic": (_topic(ALTER),),
@@ -382,6 +392,8 @@ class Authorizer:
             full_name("Mirrors.AppendMirrored"),  # a mirror calls these all the time
             full_name("Mirrors.SignRecords"),
             full_name("Mirrors.ReportSource"),
+            full_name("Mirrors.BeginQueueCopy"),
+            full_name("Mirrors.WriteQueueRange"),
         }
         """Methods whose every call is in the audit log."""
         self._of_access = {name for name in self.administrative if name.startswith(full_name("Access."))}

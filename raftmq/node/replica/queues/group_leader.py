@@ -71,6 +71,7 @@ from raftmq.node.replica.queues.request_types import (
 )
 from raftmq.node.replica.queues.settings import age_of, settings_of
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
+from raftmq.node.replica.queues.state_import import ImportFence
 from raftmq.v1 import types_pb2
 
 if TYPE_CHECKING:
@@ -116,6 +117,7 @@ class QueueGroupLeader:
         """Number of records that the grants in flight may take."""
         self.lookahead = Lookahead(self)
         self.sweeper = Sweeper(self)
+        self.import_fence = ImportFence()
         self._line: WorkerLine | None = None
         self._is_held = False
         """Whether the first call that could be served is waiting for an enqueue or a sweep."""

@@ -114,7 +114,7 @@ class Lookahead:
     async def _enqueue(self, first: Offset, count: int) -> None:
         group = self._group
         try:
-            op = await self._op(first, count)
+            op = await self.read(first, count)
         except RaftmqError as error:
             state = group.state
             if state is not None and state.frontier != first:
@@ -133,7 +133,8 @@ class Lookahead:
         self.arriving, self._next = op.next - first - scheduled, op.next
         group.leader.submit(op, done)
 
-    async def _op(self, first: Offset, count: int) -> Enqueue:
+    async def read(self, first: Offset, count: int) -> Enqueue:
+        """Read about `count` records from the offset `first` on, and return the op that would enqueue them."""
         group, leader = self._group, self._group.leader
         batches = await leader.records.batches(first, min(Offset(first + min(count, ENQUEUE_MAX)), leader.next_offset))
         priority_max = PRIORITY_MAX if leader.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX

@@ -16,6 +16,7 @@ from raftmq.common.ids import Offset
 from raftmq.errors import UnknownTopic
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import wait_until_complete
+from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import Bounds, MirrorError, QueuePosition, Slice, SourceChanged, SourceGroup, SourceTopic
@@ -75,6 +76,9 @@ class RenamingSource:
             SourceGroup(PREFIX + name, has_members, {(PREFIX + key[0], key[1]): one for key, one in commits.items()})
             for name, has_members, commits, *_ in groups
         ]
+
+    def queue(self, topic: SourceTopic, partition: int, group: str) -> QueueCalls:
+        return self._source.queue(_original(topic), partition, group)
 
     async def queue_positions(self, topic: SourceTopic) -> Mapping[int, Mapping[str, QueuePosition]]:
         return await self._source.queue_positions(_original(topic))

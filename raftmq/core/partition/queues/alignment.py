@@ -1,0 +1,86 @@
+"""Applies `Align`, which gives records of a mirrored queue group the state that they have in the source cluster.
+
+This is the only op that reopens a closed record. It leaves leased records alone, but a mirrored topic has none.
+"""
+
+from __future__ import annotations
+
+from raftmq.common.ids import Offset, WallMs
+from raftmq.core.partition.queues.command_handlers import pass_over
+from raftmq.core.partition.queues.commands import DONE, Align, CopiedDeadLetter, Done, Reopened
+from raftmq.core.partition.queues.dead_letters import ParkedRecord
+from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.offset_set import members
+
+
+def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, now: Now) -> Done:
+    if op.skip_from <= group.frontier < op.skip_to <= committed:
+        pass_over(group, op.skip_to, (), QueueCounter.ACKED, now)
+    _finish(group, op.page, op.finished, now)
+    first = max(group.start, log_start)
+    reopened = [one for one in op.reopened if first <= one.offset < group.frontier and one.offset not in group.open]
+    for one in reopened:
+        _reopen(group, one)
+    unplaced = {one.offset for one in reopened}
+    if unplaced:
+        group.index_reopened(unplaced, now)
+    for offset in members(op.page, op.unparked & group.parked.offsets.page(op.page)):
+        group.parked.remove(offset)
+        unplaced.add(offset)
+    for letter in op.dead_letters:
+        if letter.offset in group.parked.offsets:
+            group.parked.remove(letter.offset)
+        elif letter.offset not in unplaced and not group.take_idle(letter.offset, now):
+            continue
+        unplaced.discard(letter.offset)
+        _park(group, letter, now)
+    redriven = set(members(op.page, op.redriven))
+    for offset in sorted(unplaced):
+        _admit(group, offset, now, is_redriven=offset in redriven)
+    return DONE
+
+
+def _finish(group: QueueGroup, page: int, bits: int, now: Now) -> None:
+    for offset in members(page, bits & group.parked.offsets.page(page)):
+        group.close_parked(offset, QueueCounter.ACKED)
+    if idle := bits & (group.dispatch.ready.page(page) | group.waiting.page(page) | group.delayed.page(page)):
+        group.close_all_idle(list(members(page, idle)), QueueCounter.ACKED, now)
+
+
+def _reopen(group: QueueGroup, record: Reopened) -> None:
+    """Open a closed record with the attributes of a new one. The caller must then park or admit it."""
+    records = group.records
+    group.open.add(record.offset)
+    group.closed -= 1
+    for column, value in (
+        (records.keys, record.key),
+        (records.lanes, record.lane),
+        (records.sizes, record.size),
+        (records.priorities, record.priority),
+        (records.due, 2 * record.deliver_at_ms),
+        (records.expires, record.expires_at_ms),
+        (records.deliveries, 0),
+        (records.redrives, 0),
+    ):
+        records.set(column, record.offset, value)
+
+
+def _park(group: QueueGroup, letter: CopiedDeadLetter, now: Now) -> None:
+    records, offset = group.records, letter.offset
+    group.parked.add(
+        offset, ParkedRecord(letter.reason, letter.error, now.log_tick, WallMs(letter.parked_ms), letter.routed)
+    )
+    group.counters[QueueCounter.PARKED] += 1
+    records.set(records.deliveries, offset, letter.attempts)
+    records.set(records.failures, offset, letter.failures)
+    records.set(records.redrives, offset, letter.redrives)
+
+
+def _admit(group: QueueGroup, offset: int, now: Now, *, is_redriven: bool) -> None:
+    """Queue a record for delivery, as a redrive would, or else as a seek would."""
+    records = group.records
+    records.set(records.failures, offset, 0)
+    records.set(records.redrives, offset, records.redrives[offset] + 1 if is_redriven else 0)
+    for column in (records.due, records.expires) if is_redriven else (records.deliveries,):
+        records.set(column, offset, 0)
+    group.admit(offset, now)

@@ -1,0 +1,392 @@
+"""A mirror in a simulated cluster copies finished messages and dead letters, and follows their changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftmq.client.client import Client
+from raftmq.core.partition.queues.offset_set import WIDTH
+from raftmq.errors import InvalidArgument, MirrorFenced, Unimplemented, UnknownTopic
+from raftmq.mirror import queue_sync
+from raftmq.mirror.destination import Destination
+from raftmq.mirror.findings import Kind
+from raftmq.mirror.queue_calls import QueueCalls
+from raftmq.mirror.queue_sync import Differences, QueueCopier
+from raftmq.node.broker import mirror_queues
+from raftmq.node.replica.queues import state_export
+from raftmq.settings import QueueSettings
+from raftmq.sim import Cluster
+from raftmq.v1.mirrored_queues_pb2 import QueueRange
+from tests.mirror.test_mirror import COPY, TOPIC, catch_up, differences, mirroring_all, simulate, write
+
+GROUP = "work"
+SETTINGS = QueueSettings(lease_ms=600_000)
+BOTH = [(Kind.ACKNOWLEDGEMENTS, COPY), (Kind.DEAD_LETTERS, COPY)]
+
+
+async def filled(client: Client, count: int, settings: QueueSettings = SETTINGS) -> None:
+    await client.admin.create_topic(TOPIC, partitions=1, queue_groups={GROUP: settings})
+    await append(client, count)
+
+
+async def append(client: Client, count: int) -> None:
+    async with client.producer(TOPIC) as producer:
+        await asyncio.gather(*(producer.send(b"x", key=b"%d" % at) for at in range(count)))
+
+
+async def work(client: Client, verdict: Callable[[int], str | None], topic: str = TOPIC) -> list[int]:
+    """Receive all ready messages, settle each as `verdict` says for its offset, and return the offsets."""
+    offsets: list[int] = []
+    while messages := await client.queues.receive(topic, GROUP, max_messages=1_000, wait_ms=200):
+        offsets += [message.offset for message in messages]
+        verdicts = {message.token: verdict(message.offset) for message in messages}
+        if acked := [token for token, kind in verdicts.items() if kind == "ack"]:
+            await client.queues.settle(topic, GROUP, acked, "ack")
+        if parked := [token for token, kind in verdicts.items() if kind == "park"]:
+            await client.queues.settle(topic, GROUP, parked, "park", reason="BAD", error="no such account")
+    return sorted(offsets)
+
+
+async def promoted(client: Client) -> list[int]:
+    """Promote the copy, and return the offsets that it delivers."""
+    await Destination(client).promote(COPY)
+    return await work(client, lambda _: None, COPY)
+
+
+async def dead_letters(client: Client, topic: str) -> list[Any]:
+    found, _ = await client.queues.peek(topic, GROUP, 0, state="parked")
+    return [replace(one, append_time_ms=0, topic_id=0) for one in found]
+
+
+async def copier(client: Client) -> QueueCopier:
+    topics = [await client.admin.describe_topic(name) for name in (TOPIC, COPY)]
+    return QueueCopier(*(QueueCalls(Destination(client), one.name, one.topic_id, 0, GROUP) for one in topics))
+
+
+async def remaining(queue: QueueCopier) -> Differences:
+    copied = await queue.run()
+    assert copied is not None
+    return copied.differences
+
+
+def before_writes(monkeypatch: pytest.MonkeyPatch, action: Callable[[int], Awaitable[object]]) -> list[QueueRange]:
+    """Call `action` with the number of each write before it is sent, and return the list of written ranges."""
+    written: list[QueueRange] = []
+    original = QueueCalls.write
+
+    async def write_range(self: QueueCalls, token: bytes, found: QueueRange) -> Any:
+        written.append(found)
+        await action(len(written))
+        return await original(self, token, found)
+
+    monkeypatch.setattr(QueueCalls, "write", write_range)
+    return written
+
+
+async def nothing(_: int) -> None:
+    pass
+
+
+def test_finished_messages_do_not_return_and_dead_letters_stay() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 6)
+        async with mirroring_all(client, TOPIC):
+            await work(client, {1: "ack", 2: "park", 3: "ack", 5: "ack"}.get)
+            assert await differences(client) == []
+        assert await promoted(client) == [0, 4]
+        (letter,) = await dead_letters(client, COPY)
+        assert (letter.offset, letter.reason, letter.error, letter.attempts) == (2, "BAD", "no such account", 1)
+        assert [letter] == await dead_letters(client, TOPIC)
+        await client.queues.redrive(COPY, GROUP)
+        assert await work(client, lambda _: None, COPY) == [2]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_copy_follows_seeks_redrives_drops_and_recreated_groups(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = Random(seed)
+    settings = replace(SETTINGS, ordered_by_key=seed % 2 == 1, lease_ms=1_000, attempts_max=0)
+    monkeypatch.setattr(state_export, "TEXT_MAX", 60)
+    monkeypatch.setattr(queue_sync, "REOPENED_MAX", 0 if seed == 5 else queue_sync.REOPENED_MAX)
+
+    async def change(client: Client) -> None:
+        match rng.choice(("work", "work", "append", "seek", "redrive", "drop", "recreate")):
+            case "work":
+                await work(client, lambda _: rng.choice(("ack", "ack", "park", None)))
+            case "append":
+                await append(client, 10)
+            case "seek":
+                await client.queues.seek(TOPIC, GROUP, rng.randrange(30))
+            case "redrive":
+                await client.queues.redrive(TOPIC, GROUP)
+            case "drop":
+                await client.queues.drop_parked(TOPIC, GROUP)
+            case _:
+                await client.queues.delete_group(TOPIC, GROUP)
+                await client.queues.set_group(TOPIC, GROUP, settings)
+
+    async def scenario(client: Client) -> None:
+        await filled(client, 30, settings)
+        async with mirroring_all(client, TOPIC), mirroring_all(client, TOPIC):
+            for _ in range(14):
+                await change(client)
+                await asyncio.sleep(rng.choice((0, 1.5)))
+            await asyncio.sleep(2)
+            assert await differences(client) == []
+        assert await dead_letters(client, COPY) == await dead_letters(client, TOPIC)
+        await Destination(client).promote(COPY)
+        assert await work(client, lambda _: "ack", COPY) == await work(client, lambda _: "ack")
+
+    simulate(scenario)
+
+
+def test_only_the_pages_that_changed_are_transferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_export, "LISTED_MAX", 1)
+    kept = {0: "park", 3 * WIDTH + 5: None}
+
+    async def scenario(client: Client) -> None:
+        await filled(client, 4 * WIDTH + 10)
+        await catch_up(client)
+        await work(client, lambda at: kept.get(at, "ack"))
+        queue, written = await copier(client), before_writes(monkeypatch, nothing)
+        for _ in range(2):
+            assert await remaining(queue) == Differences()
+            assert [one.first_offset for one in written] == [0, 3 * WIDTH, 4 * WIDTH]
+        await client.queues.redrive(TOPIC, GROUP)
+        assert await remaining(queue) == Differences()
+        assert len(written) == 4
+        assert await promoted(client) == list(kept)
+
+    simulate(scenario)
+
+
+def test_a_mirror_that_was_paused_across_a_seek_finishes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        async def seek_and_compare(_: int) -> None:
+            await client.queues.seek(TOPIC, GROUP, "earliest")
+            assert await remaining(await copier(client)) == Differences()
+
+        await filled(client, 3)
+        await catch_up(client)
+        await work(client, {1: "ack"}.get)
+        before_writes(monkeypatch, seek_and_compare)
+        assert await remaining(await copier(client)) == Differences(interrupted=1)
+        assert await promoted(client) == [0, 1, 2]
+
+    simulate(scenario)
+
+
+def test_offsets_that_are_not_copied_are_not_finished_and_are_a_difference() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 3)
+        await catch_up(client)
+        await append(client, 3)
+        await work(client, {1: "ack", 2: "ack", 3: "ack", 4: "park"}.get)
+        assert await remaining(await copier(client)) == Differences(unfinished=1, dead_letters=1)
+        await Destination(client).promote(COPY)
+        await write(client, b"a", b"b", topic=COPY)
+        assert await promoted(client) == [0, 3, 4]
+
+    simulate(scenario)
+
+
+def test_a_recreated_source_topic_finishes_nothing() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 3)
+        await catch_up(client)
+        queue = await copier(client)
+        await client.admin.delete_topic(TOPIC)
+        await filled(client, 3)
+        await work(client, lambda _: "ack")
+        with pytest.raises(UnknownTopic):
+            await queue.run()
+        assert await promoted(client) == [0, 1, 2]
+
+    simulate(scenario)
+
+
+def test_a_promotion_in_the_middle_rejects_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        async def promote(number: int) -> None:
+            if number == 2:
+                await Destination(client).promote(COPY)
+
+        await filled(client, WIDTH + 3)
+        await catch_up(client)
+        await work(client, lambda at: "ack" if at % WIDTH else None)
+        before_writes(monkeypatch, promote)
+        queue = await copier(client)
+        assert await queue.run() is None
+        with pytest.raises(MirrorFenced):
+            await queue.copy.begin()
+        assert await promoted(client) == [0, WIDTH, WIDTH + 1, WIDTH + 2]
+
+    simulate(scenario)
+
+
+def test_copying_continues_after_a_change_of_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        async def transfer(number: int) -> None:
+            if number == 2:
+                for topic in (TOPIC, COPY):
+                    await client.cluster.transfer_leader(topic, 0)
+
+        async with client:
+            await filled(client, WIDTH + 3)
+            await catch_up(client)
+            await work(client, lambda at: {0: "park", WIDTH: None}.get(at, "ack"))
+            before_writes(monkeypatch, transfer)
+            queue = await copier(client)
+            assert await remaining(queue) == Differences(interrupted=1)
+            assert await remaining(queue) == Differences()
+            assert await promoted(client) == [WIDTH]
+            assert await dead_letters(client, COPY) == await dead_letters(client, TOPIC)
+
+    with Cluster(nodes=3) as cluster:
+        cluster.run(scenario(cluster.client()), limit_s=120)
+
+
+def test_a_message_that_the_copy_has_lost_is_a_difference() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 3)
+        async with mirroring_all(client, TOPIC):
+            await client.queues.purge(COPY, GROUP)
+            assert await differences(client) == []
+            await client.admin.delete_records(COPY, {0: 1})
+            assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY)]
+        assert await promoted(client) == [1, 2]
+
+    simulate(scenario)
+
+
+def test_a_dead_letter_stays_one_after_its_expiry_time() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 0)
+        await write(client, b"shows the time")
+        (first,) = await client.queues.receive(TOPIC, GROUP, wait_ms=1_000)
+        await client.queues.settle(TOPIC, GROUP, [first.token], "ack")
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"x", expires_at_ms=first.append_time_ms + 2_000)
+        await work(client, lambda _: "park")
+        await asyncio.sleep(3)
+        await catch_up(client)
+        assert [one.reason for one in await dead_letters(client, COPY)] == ["BAD"]
+        await client.queues.redrive(TOPIC, GROUP)
+        await catch_up(client)
+        assert await promoted(client) == [1]
+
+    simulate(scenario)
+
+
+def test_only_the_dead_letters_that_the_source_has_not_forwarded_are_forwarded_after_the_promotion() -> None:
+    async def forwarded(client: Client) -> int:
+        await asyncio.sleep(3)
+        return (await client.list_offsets("dead"))[0].high_watermark
+
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic("dead", partitions=1)
+        await filled(client, 1, replace(SETTINGS, dead_letter_topic="dead"))
+        await work(client, lambda _: "park")
+        await append(client, 1)
+        await catch_up(client)
+        await client.queues.set_group(TOPIC, GROUP, SETTINGS)
+        await work(client, lambda _: "park")
+        assert await remaining(await copier(client)) == Differences()
+        assert await forwarded(client) == 1
+        assert await promoted(client) == []
+        assert await forwarded(client) == 2
+
+    simulate(scenario)
+
+
+def as_earlier_release(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
+    async def unimplemented(*_: object) -> None:
+        raise Unimplemented("the node does not know this method")
+
+    if side == "cluster version":
+        monkeypatch.setattr(mirror_queues, "MIRRORED_QUEUES", 1_000)
+    else:
+        monkeypatch.setattr(QueueCalls, {"source": "pages", "standby": "begin"}[side], unimplemented)
+
+
+@pytest.mark.parametrize("side", ["source", "standby", "cluster version"])
+def test_with_an_earlier_release_both_remain_differences(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    as_earlier_release(monkeypatch, side)
+
+    async def scenario(client: Client) -> None:
+        await filled(client, 4)
+        async with mirroring_all(client, TOPIC):
+            await work(client, {0: "ack", 1: "park", 2: "ack"}.get)
+            assert await differences(client) == BOTH
+            await client.queues.drop_parked(TOPIC, GROUP)
+            assert await differences(client) == []
+        assert await promoted(client) == [3]
+
+    simulate(scenario)
+
+
+def test_acknowledgements_are_discarded_once_the_source_cannot_confirm_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 3)
+        await work(client, {1: "ack"}.get)
+        await catch_up(client)
+        as_earlier_release(monkeypatch, "source")
+        await client.queues.seek(TOPIC, GROUP, "earliest")
+        await catch_up(client)
+        assert await promoted(client) == [0, 1, 2]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_transaction_markers_in_a_backlog_are_no_difference(is_earlier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_earlier:
+        as_earlier_release(monkeypatch, "source")
+
+    async def scenario(client: Client) -> None:
+        await filled(client, 0)
+        for value in (b"a", b"b", b"c"):
+            async with client.transaction("till") as transaction:
+                await transaction.send(TOPIC, value)
+        async with mirroring_all(client, TOPIC):
+            first, _, last = await client.queues.receive(TOPIC, GROUP, wait_ms=1_000)
+            await client.queues.settle(TOPIC, GROUP, [first.token], "ack")
+            assert await differences(client) == []
+            await client.queues.settle(TOPIC, GROUP, [last.token], "ack")
+            assert await differences(client) == BOTH[:is_earlier]
+
+    simulate(scenario)
+
+
+def test_a_range_that_contradicts_itself_is_rejected() -> None:
+    valid = {"first_offset": 1, "next_offset": 3, "unfinished": b"\x02"}
+    changes: list[dict[str, Any]] = [
+        {"next_offset": 1},
+        {"next_offset": WIDTH + 1},
+        {"finished_from": 2},
+        {"unfinished": b"\x01"},
+        {"redriven": b"\x04"},
+        {"dead_letters": [{"offset": 2}]},
+        {"dead_letters": [{"offset": 1}, {"offset": 1}]},
+        {"dead_letters": [{"offset": 1, "reason": "x" * 257}]},
+    ]
+
+    async def scenario(client: Client) -> None:
+        await filled(client, 3)
+        await catch_up(client)
+        calls = (await copier(client)).copy
+        token, _ = await calls.begin()
+        for change in changes:
+            with pytest.raises(InvalidArgument):
+                await calls.write(token, QueueRange(**valid | change))
+        assert (await calls.write(b"", QueueRange(**valid))).is_superseded
+        assert await promoted(client) == [0, 1, 2]
+
+    simulate(scenario)
