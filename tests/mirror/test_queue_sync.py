@@ -23,7 +23,17 @@ from raftmq.node.replica.queues import state_export
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
 from raftmq.v1.mirrored_queues_pb2 import QueueRange
-from tests.mirror.test_mirror import COPY, TOPIC, catch_up, differences, mirroring_all, simulate, write
+from tests.mirror.test_mirror import (
+    COPY,
+    TOPIC,
+    catch_up,
+    differences,
+    mirrored_topic,
+    mirroring_all,
+    records_at,
+    simulate,
+    write,
+)
 
 GROUP = "work"
 SETTINGS = QueueSettings(lease_ms=600_000)
@@ -207,6 +217,18 @@ def test_a_recreated_source_topic_finishes_nothing() -> None:
         await work(client, lambda _: "ack")
         with pytest.raises(UnknownTopic):
             await queue.run()
+        assert await promoted(client) == [0, 1, 2]
+
+    simulate(scenario)
+
+
+def test_a_source_that_ends_before_the_copy_finishes_nothing() -> None:
+    async def scenario(client: Client) -> None:
+        await filled(client, 2)
+        await mirrored_topic(client, records_at(0, 1, 2))
+        await client.queues.set_group(COPY, GROUP, SETTINGS)
+        await work(client, lambda _: "ack")
+        assert await remaining(await copier(client)) == Differences(interrupted=1)
         assert await promoted(client) == [0, 1, 2]
 
     simulate(scenario)
