@@ -14,6 +14,8 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, Term
 from raftmq.core.consumer_groups import commands as groups
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.partition import commands as partitions
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_end
@@ -88,6 +90,15 @@ def adapt(
                     epoch, number = commit or (producer.epoch, 0)
                     end = transaction_end(producer_id, epoch, 0, log.end.wall_ms, commit=bool(commit), number=number)
                     log.add(EntryKind.DATA, end.version, end.header_bytes, end.payload, end.count)
+
+
+def match_promotion(log: LogAppender, machine: LogMachine, topic: TopicRecord) -> None:
+    """Let a demoted partition accept writes if its topic is writable. A backup reads the metadata last, so the topic
+    may have been promoted after the partition was read.
+    """
+    if isinstance(machine, PartitionMachine) and machine.mirror.is_demoted and not topic.mirror_source:
+        fence = partitions.FenceMirrorCommand(topic.mirror_epoch)
+        log.add(EntryKind.COMMAND, partitions.version_of(fence), partitions.encode(fence))
 
 
 def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from raftmq.common.ids import LogIndex, Offset, PartitionId, ProducerId, Term
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Position, TopicPartition
@@ -10,8 +14,9 @@ from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
-from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, regrouped
+from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion, regrouped
 from tests.core.consumer_groups.build import Log, joining, key
+from tests.support.metadata.balance_plan import cluster, topic
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
 
 
@@ -40,6 +45,19 @@ def test_open_transactions_of_a_partition_are_aborted() -> None:
     again = LogAppender(log.end)
     adapt(again, machine, {})
     assert not again.added
+
+
+@pytest.mark.parametrize("source", ["", "another cluster"])
+def test_a_demoted_partition_accepts_writes_if_its_topic_was_promoted_during_the_backup(source: str) -> None:
+    partition = Partition()
+    partition.put(numbered(SHOP, 3, 0))
+    log, machine = LogAppender(sealed(partition.put(numbered(SHOP, 3, 1)))), partition.machine
+    machine.mirror = machine.mirror.demoted(2, machine.next_offset)
+    orders = topic(cluster(""), "orders", (1,)).topics["orders"]
+    match_promotion(log, machine, replace(orders, mirror_source=source, mirror_epoch=2))
+    for entry in log.added:
+        machine.apply(entry)
+    assert machine.mirror.is_demoted == bool(source)
 
 
 def test_users_cannot_go_on_with_what_was_open_at_a_coordinator() -> None:
