@@ -63,6 +63,7 @@ nav:
           - reference/grpc/rules.md
           - reference/grpc/backup.md
           - reference/grpc/mirrors.md
+          - reference/grpc/mirrored_queues.md
           - reference/grpc/types.md
       - Python API:
           - Client: reference/python/client.md

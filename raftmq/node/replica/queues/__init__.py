@@ -10,6 +10,7 @@
       │ ├ acknowledgements      transactional acknowledgements, lease extensions and statuses
       │ └ peek                  inspects records, and redrives or drops dead letters (parked records)
       ├ pending_receives        waiting receive calls, and those that a client may retry
+      ├ state_export            describes a group's state to a mirror; state_import applies it in the standby
       └ record_cache            decodes records once for all workers
     request_types               the request and result types
     settings                    a group's settings as a partition stores them
