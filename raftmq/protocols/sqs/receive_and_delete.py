@@ -179,7 +179,7 @@ class MessageFormatter:
         first_ms = message.first_delivery_time_ms or self._session.context.view.local_partitions.wall_ms()
         found = {
             "SenderId": record_mapping.text_of(headers.get(record_mapping.SENDER)) or ACCOUNT,
-            "SentTimestamp": str(message.append_time_ms),
+            "SentTimestamp": str(message.record.source_append_time_ms or message.append_time_ms),
             "ApproximateReceiveCount": str(message.attempt),
             "ApproximateFirstReceiveTimestamp": str(first_ms),
             "MessageGroupId": record_mapping.group_id(message.record, is_fifo=self._is_fifo),
