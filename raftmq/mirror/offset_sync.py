@@ -104,7 +104,7 @@ class OffsetCopier:
                 changes.forward[key] = wanted
             elif is_in_use and commit.offset < known.offset:
                 changes.backward[key] = wanted
-            elif is_in_use and wanted.offset == known.offset and wanted.metadata != known.metadata:
+            elif wanted.offset == known.offset and wanted != known and (is_in_use or not known.metadata):
                 changes.forward[key] = wanted
         return changes
 
@@ -118,6 +118,7 @@ class OffsetCopier:
         """Commit a consumer group's changed offsets in the destination, and return where they still differ.
 
         An offset that is ahead here is only a limit, because that is what a consumer causes that has moved early.
+        So is other metadata.
         """
 
         def findings(keys: Iterable[Partition], problem: str, *, is_limit: bool = False) -> list[Finding]:
@@ -129,6 +130,14 @@ class OffsetCopier:
 
         changes = self._changes(group, present, ends)
         ahead = {key for key, one in group.commits.items() if key in present and present[key].offset > one.offset}
+        annotated = {
+            key
+            for key, one in group.commits.items()
+            if key in present
+            and key not in changes.forward
+            and present[key].offset == one.offset
+            and present[key] != one
+        }
         failed: list[Finding] = []
         try:
             await self._commit(group.name, changes.forward, topic_ids, rewind=False)
@@ -144,7 +153,11 @@ class OffsetCopier:
             if is_transient(error):
                 raise
             failed = findings((*changes.forward, *changes.backward), f"cannot be copied: {error.message}")
-        return failed + findings(ahead, "are ahead of the source's, and are kept", is_limit=True)
+        return [
+            *failed,
+            *findings(ahead, "are ahead of the source's, and are kept", is_limit=True),
+            *findings(annotated, "have other metadata than the source's, which is kept", is_limit=True),
+        ]
 
     async def _commit(
         self, group: str, commits: Mapping[Partition, Commit], topic_ids: Mapping[str, int], *, rewind: bool
