@@ -26,6 +26,7 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int) -> SimCl
     old = original.plan
     plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)
     plan.conditions, plan.pairs = NetworkConditions(latency=(100, 1_500)), old.pairs
+    plan.front_ends = old.front_ends
     cluster = SimCluster(plan)
     cluster.checker.mute()
     cluster.run(original.agenda.now)

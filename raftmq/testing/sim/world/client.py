@@ -21,6 +21,7 @@ from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
 from raftmq.testing.sim.world.work_stream import SimWorkStream
 from raftmq.v1 import (
+    access_pb2_grpc,
     admin_pb2_grpc,
     backup_pb2_grpc,
     broker_pb2_grpc,
@@ -58,6 +59,7 @@ class SimChannel(NodeChannel):
     """A channel to one node, without gRPC."""
 
     broker: Any = broker_pb2_grpc.BrokerStub(_METHODS)
+    access: Any = access_pb2_grpc.AccessStub(_METHODS)
     admin: Any = admin_pb2_grpc.AdminStub(_METHODS)
     backup: Any = backup_pb2_grpc.BackupStub(_METHODS)
     cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)

@@ -46,11 +46,15 @@ class RecoveryTimeout(AssertionError):
 
 
 class SimCluster:
-    """A simulated cluster with its nodes, network and virtual time. ``storage_failed`` handles a disk failure."""
+    """A simulated cluster with its nodes, network and virtual time. ``storage_failed`` handles a disk failure.
 
-    def __init__(self, plan: Plan, *, keep_trace: bool = False) -> None:
+    Clusters that share an `agenda` run together, so one client process can use them all. Create them before it runs,
+    or their wall clocks differ.
+    """
+
+    def __init__(self, plan: Plan, *, keep_trace: bool = False, agenda: Agenda | None = None) -> None:
         self.plan = plan
-        self.agenda = Agenda()
+        self.agenda = agenda or Agenda()
         self.trace = Trace(keep_trace)
         self.storage_failed: Callable[[SimNode], None] = lambda node: node.kill()
         self.nodes: dict[int, SimNode] = {}
