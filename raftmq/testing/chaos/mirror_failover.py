@@ -1,16 +1,17 @@
-"""A failover experiment with two clusters: a mirror replicates a topic over a slow link, and then the source cluster is
-killed.
+"""A failover experiment with two clusters: a mirror copies one over a slow link, and then the source cluster is killed.
 
     producer, consumer, worker ──> source ══ 80 ms ══> raftmq mirror run ──> destination
 
 The mirror and a node of each cluster are killed on the way. Then all nodes of the source are killed under load, the
-topic is promoted, and the consumer and the worker continue in the destination. The engine of the other experiments runs
-one cluster, so this one has its own.
+topics are promoted, the consumer and the worker continue in the destination, and the definitions of
+``failover_routing`` are tried there. Each cluster requires TLS, with its own certificate authority. The engine of the
+other experiments runs one cluster, so this one has its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -20,8 +21,11 @@ from pathlib import Path
 
 from raftmq.client import Client, connect
 from raftmq.config import ClusterConfig
+from raftmq.config.certificates import closed
+from raftmq.config.models import ADMIN_FILE
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
+from raftmq.testing.chaos import failover_routing
 from raftmq.testing.chaos.proxies import Proxies, Toxic
 from raftmq.testing.history.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
 
@@ -30,6 +34,8 @@ PARTITIONS = 2
 ROUND_TRIP_MS = 80
 STEP_RECORDS = 60
 """How many more records must be copied before the next fault."""
+REFUSAL_MS = 2_000
+"""How long a client that must be refused tries to connect."""
 LIMIT_S = 300.0
 """The time after which a run that has not finished fails."""
 
@@ -58,6 +64,8 @@ class History:
     worked_after: set[Place] = field(default_factory=set)
     written_after: dict[int, int | None] = field(default_factory=dict)
     """The offset of the first record that was written to each partition after the promotion."""
+    problems: list[str] = field(default_factory=list)
+    """What did not work in the destination's definitions and TLS, as sentences."""
 
     def violations(self) -> list[str]:
         """Return a sentence for each property that does not hold."""
@@ -74,7 +82,7 @@ class History:
                 self.written_after[partition] != end for partition, end in self.copied_ends.items()
             ),
         }
-        return [f"{number} {what}" for what, number in found.items() if number]
+        return [f"{number} {what}" for what, number in found.items() if number] + self.problems
 
     def summary(self) -> str:
         gaps = sum(self.copied_ends.values()) - len(self.copied)
@@ -102,23 +110,30 @@ async def run(
         delay = {"latency": ROUND_TRIP_MS // 2}
         await proxies.add([Toxic(str(far), "latency", "upstream", delay) for far in far_ports])
         await proxies.add([Toxic(str(far), "latency", "downstream", delay) for far in far_ports])
-        history.round_trip_ms = await _round_trip_ms(_addresses(far_ports))
+        history.round_trip_ms = await _round_trip_ms(_addresses(far_ports), _certificate(source))
 
         old = await stack.enter_async_context(
-            connect(_addresses(_ports(source)), address_map=lambda host, port: (host, direct.get(port, port)))
+            connect(
+                _addresses(_ports(source)),
+                tls=_certificate(source),
+                address_map=lambda host, port: (host, direct.get(port, port)),
+            )
         )
-        new = await stack.enter_async_context(connect(_addresses(_ports(standby))))
+        new = await stack.enter_async_context(connect(_addresses(_ports(standby)), tls=_certificate(standby)))
         await old.admin.create_topic(TOPIC, partitions=PARTITIONS)
         await old.queues.set_group(TOPIC, QUEUE_GROUP)
+        await failover_routing.declare(old)
         applications = [asyncio.create_task(work(old, history)) for work in (_produce, _consume, _work)]
         stack.push_async_callback(_cancel, applications)
 
-        command = [python, "-m", "raftmq", "mirror", "run", TOPIC, "--interval", "0.5"]
+        command = [python, "-m", "raftmq", "mirror", "run", "*", "--interval", "0.5"]
+        command += ["--source-tls", str(_certificate(source))]
         command += ["--from-raftmq", _addresses(far_ports), "--bootstrap", _addresses(_ports(standby))]
-        async with _process(command, folder / "mirror.log"):
+        async with _process(command, _certificate(standby), folder / "mirror.log"):
             await _until_more_copied(new)
         note("killed the mirror")
-        await stack.enter_async_context(_process(command, folder / "mirror.log"))
+        await failover_routing.extend(old)
+        await stack.enter_async_context(_process(command, _certificate(standby), folder / "mirror.log"))
         for cluster, client in ((standby, new), (source, old)):
             await _until_more_copied(new)
             leader = (await client.admin.describe_topic(TOPIC)).partitions[0].leader
@@ -128,9 +143,11 @@ async def run(
         await asyncio.gather(*map(source.kill, source.running))
         note("killed all nodes of the source")
         await _cancel(applications)
-        await Destination(new).promote(TOPIC)
-        note("promoted the topic")
+        for topic in await new.admin.list_topics():
+            await Destination(new).promote(topic.name)
+        note("promoted the topics")
         await _resume(new, history)
+        history.problems = await failover_routing.problems(new) + await _tls_problems(standby)
     return history
 
 
@@ -142,7 +159,25 @@ def _cluster(
     for number, port in enumerate(advertised, 1):
         client, peer, http = free_ports(3)
         nodes.append(entry(number, folder / name, (client, peer, http), advertised_client_port=port))
-    return launch(with_nodes(name, tuple(nodes)))
+    return launch(closed(with_nodes(name, tuple(nodes)), folder / name))
+
+
+def _certificate(cluster: Processes) -> Path:
+    """Return the file with the certificate and key of the cluster's administrator."""
+    assert cluster.config.tls is not None
+    return cluster.config.tls.ca.with_name(ADMIN_FILE)
+
+
+async def _tls_problems(standby: Processes) -> list[str]:
+    """Return a sentence for each client that the destination serves although it must not."""
+    assert standby.config.tls is not None
+    problems = []
+    for what, tls in (("without TLS", None), ("without a certificate", standby.config.tls.ca)):
+        with suppress(RaftmqError):
+            async with connect(_addresses(_ports(standby)), tls=tls, connect_timeout_ms=REFUSAL_MS) as client:
+                await client.admin.list_topics()
+                problems.append(f"the destination served a client {what}")
+    return problems
 
 
 def _ports(cluster: Processes) -> list[int]:
@@ -153,10 +188,10 @@ def _addresses(ports: list[int]) -> str:
     return ",".join(f"{HOST}:{port}" for port in ports)
 
 
-async def _round_trip_ms(addresses: str) -> float:
+async def _round_trip_ms(addresses: str, certificate: Path) -> float:
     """Return the time of the fastest of several calls, which proves that the link is slow."""
     times = []
-    async with connect(addresses) as client:
+    async with connect(addresses, tls=certificate) as client:
         for _ in range(9):
             began = time.monotonic()
             await client.admin.list_topics()
@@ -165,10 +200,11 @@ async def _round_trip_ms(addresses: str) -> float:
 
 
 @asynccontextmanager
-async def _process(command: list[str], log: Path) -> AsyncIterator[None]:
-    """Run a command, and kill it with SIGKILL at the end of the block."""
+async def _process(command: list[str], certificate: Path, log: Path) -> AsyncIterator[None]:
+    """Run a command with a client certificate, and kill it with SIGKILL at the end of the block."""
+    environment = os.environ | {"RAFTMQ_TLS": str(certificate)}
     with log.open("ab") as output:
-        process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output)
+        process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)
     try:
         yield
     finally:

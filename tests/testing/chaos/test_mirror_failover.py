@@ -35,6 +35,7 @@ GOOD = History(
         ({"worked_after": {(0, 3)}}, "queue group"),
         ({"worked_after": set(COPIED)}, "started over"),
         ({"written_after": {0: 5}}, "did not continue"),
+        ({"problems": ["the virtual host shop is missing"]}, "virtual host"),
     ],
 )
 def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> None:
