@@ -41,7 +41,7 @@ class Backlog:
     """The messages of a queue group. The counters hold their bodies."""
 
     deliverable: Counter[bytes] = field(default_factory=Counter)
-    """Those that were delivered, or are in flight."""
+    """Those that were delivered, or would be without their leases and delivery counts, which a mirror does not copy."""
     delayed: Counter[bytes] = field(default_factory=Counter)
     dead_letters: Counter[bytes] = field(default_factory=Counter)
     contents: defaultdict[bytes, list] = field(default_factory=lambda: defaultdict(list))
@@ -72,7 +72,7 @@ async def observe(site: Site) -> Observation:
         for topic in topics:
             await _read_topic(site, client, topic, [one for one in groups if one.topic == topic.name], seen)
         await _publish_probes(site, client)
-        for group in groups:
+        for group in sorted(groups, key=lambda one: one.settings.dead_letter_on_receive):  # receiving fills the others
             await _read_queue_group(site, client, group, seen)
     return seen
 
@@ -185,7 +185,9 @@ async def _read_queue_group(site: Site, client, group, seen: Observation) -> Non
         seen.facts[Kind.POLICIES if is_from_policy else Kind.QUEUE_GROUPS, group.topic, f"{group.group} {name}"] = value
 
     backlog = seen.backlogs[group.topic, group.group] = Backlog()
-    in_flight = await _peek(client, group, "leased")
+    withheld = await _peek(client, group, "leased")
+    if group.settings.dead_letter_on_receive:
+        withheld += await _peek(client, group, "ready", attempts=group.settings.deliveries_max)
     prefix, _, queue = group.topic.rpartition("~")
     if group.group == "sqs":
         await _drain_sqs(site, group.topic, backlog, seen)
@@ -193,12 +195,12 @@ async def _read_queue_group(site: Site, client, group, seen: Observation) -> Non
         await _drain_amqp(site, prefix or "/", queue, backlog)
     elif group.group != "amqp":  # nodes consume the queue of delayed AMQP messages themselves
         await _drain_grpc(client, group, backlog)
-    backlog.deliverable = in_flight | Counter({body: len(found) for body, found in backlog.contents.items()})
+    backlog.deliverable = withheld | Counter({body: len(found) for body, found in backlog.contents.items()})
     backlog.delayed = await _peek(client, group, "delayed")
     backlog.dead_letters = await _peek(client, group, "parked")
 
 
-async def _peek(client, group, state: str) -> Counter[bytes]:
+async def _peek(client, group, state: str, attempts: int = 0) -> Counter[bytes]:
     bodies = Counter()
     for partition in (await client.admin.describe_topic(group.topic)).partitions:
         offset = 0
@@ -206,7 +208,7 @@ async def _peek(client, group, state: str) -> Counter[bytes]:
             messages, offset = await client.queues.peek(
                 group.topic, group.group, partition.partition, state, offset=offset
             )
-            bodies.update(message.value for message in messages)
+            bodies.update(message.value for message in messages if message.attempts >= attempts)
     return bodies
 
 
