@@ -14,7 +14,7 @@ VIRTUAL_HOST = "shop"
 ORDERS, UNROUTED, BILLING, LOST = (f"{VIRTUAL_HOST}~{name}" for name in ("orders", "unrouted", "billing", "lost"))
 QUEUE_GROUP = "work"
 MAX_LENGTH = 5
-ROUTES = {"order.paid": BILLING, "order.sent": BILLING, "refund": LOST}
+ROUTES = {"order.paid": BILLING, "refund": LOST, "order.sent": BILLING}
 """The queue that each routing key must reach."""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,8 @@ from typing import Any
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.chaos import mirror_failover, proxies
+from raftmq.sim import Cluster
+from raftmq.testing.chaos import failover_routing, mirror_failover, proxies
 from raftmq.testing.chaos.mirror_failover import History
 
 COPIED = {(0, 0): b"a", (0, 2): b"b", (0, 3): b"c"}
@@ -42,6 +44,27 @@ def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> 
     assert GOOD.violations() == []
     (violation,) = replace(GOOD, **change).violations()
     assert finding in violation
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ((), ["virtual host"]),
+        ((failover_routing.declare,), ["order.sent", "policy"]),
+        ((failover_routing.declare, failover_routing.extend), []),
+    ],
+)
+def test_missing_definitions_are_found(steps, expected: list[str]) -> None:
+    async def scenario(client) -> list[str]:
+        async with client:
+            for step in steps:
+                await step(client)
+            await asyncio.sleep(3)  # virtual time, in which the policy takes effect
+            return await failover_routing.problems(client)
+
+    with Cluster(nodes=1) as cluster:
+        problems = cluster.run(scenario(cluster.client()))
+    assert all(word in problem for word, problem in zip(expected, problems, strict=True)), problems
 
 
 @pytest.mark.slow
