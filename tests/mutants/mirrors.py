@@ -22,10 +22,10 @@ def mirror_ignores_bindings(patch: Patch) -> None:
 
 
 @mutant(AREA, *SWITCH)
-def mirror_skips_a_queued_message(patch: Patch) -> None:
-    """A queue of the standby continues one offset after the source's first unfinished message."""
+def mirror_drops_delays(patch: Patch) -> None:
+    """A copied record loses its delivery time, so the standby delivers a scheduled message at once."""
 
-    @instead(patch, raftmq_source, "_position")
-    def position(original, counts, end, *more):
-        counts.lowest_unfinished = min(end, counts.lowest_unfinished + 1)
-        return original(counts, end, *more)
+    @instead(patch, raftmq_source, "_encode")
+    def encode(original, topic, record, append_time_ms):
+        record.ClearField("deliver_at_ms")
+        return original(topic, record, append_time_ms)
