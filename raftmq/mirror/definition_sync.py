@@ -191,7 +191,10 @@ class DefinitionSync:
         was_seen, leads_to_copy = (kind, identity) in self._seen, kind is Kind.BINDINGS and bool(present.binding.topic)
         if not (was_seen or (leads_to_copy and present.exchange in source.items.get(Kind.EXCHANGES, ()))):
             prefix = definition.prefix(present)
-            is_elsewhere = prefix is not None and prefix not in selection.prefixes
+            prefixes = {one.prefix for one in source.items.get(Kind.VIRTUAL_HOSTS, {}).values()}
+            # Queues may be declared after the switch in a virtual host that has no topics yet.
+            is_taken_over = selection.is_everything and prefix in prefixes and not is_in_use
+            is_elsewhere = prefix is not None and prefix not in selection.prefixes and not is_taken_over
             is_harmless = is_elsewhere or kind in (Kind.VIRTUAL_HOSTS, Kind.EXCHANGES)
             return "" if is_harmless else "exists only in this cluster: delete it here, or create it in the source"
         if is_in_use and not leads_to_copy:
