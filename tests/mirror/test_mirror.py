@@ -185,6 +185,21 @@ def test_a_paused_mirror_does_not_overwrite_an_offset_after_the_promotion(own_of
     simulate(scenario)
 
 
+@pytest.mark.parametrize(("before", "expected", "is_listed"), [("", "new", False), ("old", "old", True)])
+def test_new_metadata_of_an_idle_group_is_copied_or_listed(before: str, expected: str, is_listed: bool) -> None:
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, b"a")
+        for metadata in (before, "new"):
+            await client.groups.commit_offsets("billing", {(TOPIC, 0): 1}, metadata=metadata)
+            await catch_up(client)
+        assert (await client.groups.committed(PREFIX + "billing"))[COPY, 0].metadata == expected
+        findings = findings_of(await describe_topics(Destination(client), [COPY]))
+        assert any(one.kind == Kind.OFFSETS and "other metadata" in one.text for one in findings) == is_listed
+
+    simulate(scenario)
+
+
 def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
     async def scenario(client: Client) -> None:
         async def consume_and_copy() -> None:
