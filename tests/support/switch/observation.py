@@ -72,7 +72,8 @@ async def observe(site: Site) -> Observation:
         for topic in topics:
             await _read_topic(site, client, topic, [one for one in groups if one.topic == topic.name], seen)
         await _publish_probes(site, client)
-        for group in sorted(groups, key=lambda one: one.settings.dead_letter_on_receive):  # receiving fills the others
+        # Dead-letter queues come first, because receiving from an SQS queue may add to them.
+        for group in sorted(groups, key=lambda one: bool(one.settings.dead_letter_topic)):
             await _read_queue_group(site, client, group, seen)
     return seen
 
@@ -186,7 +187,7 @@ async def _read_queue_group(site: Site, client, group, seen: Observation) -> Non
 
     backlog = seen.backlogs[group.topic, group.group] = Backlog()
     withheld = await _peek(client, group, "leased")
-    if group.settings.dead_letter_on_receive:
+    if group.settings.dead_letter_on_receive and group.settings.deliveries_max:
         withheld += await _peek(client, group, "ready", attempts=group.settings.deliveries_max)
     prefix, _, queue = group.topic.rpartition("~")
     if group.group == "sqs":
