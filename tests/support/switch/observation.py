@@ -193,7 +193,7 @@ async def _read_queue_group(site: Site, client, group, seen: Observation) -> Non
     if group.group == "sqs":
         await _drain_sqs(site, group.topic, backlog, seen)
     elif group.group == "amqp" and queue in AMQP_QUEUES:
-        await _drain_amqp(site, prefix or "/", queue, backlog)
+        await _drain_amqp(site, prefix or "/", queue, backlog, takes_turns=bool(group.settings.priority_turns))
     elif group.group != "amqp":  # nodes consume the queue of delayed AMQP messages themselves
         await _drain_grpc(client, group, backlog)
     backlog.deliverable = withheld | Counter({body: len(found) for body, found in backlog.contents.items()})
@@ -220,14 +220,15 @@ async def _drain_grpc(client, group, backlog: Backlog) -> None:
         await client.queues.settle(group.topic, group.group, [one.token for one in messages], "ack")
 
 
-async def _drain_amqp(site: Site, vhost: str, queue: str, backlog: Backlog) -> None:
+async def _drain_amqp(site: Site, vhost: str, queue: str, backlog: Backlog, *, takes_turns: bool) -> None:
+    """A quorum queue lets its priorities take turns, so it guarantees an order only within a priority."""
     async with site.amqp(1, vhost) as amqp:
         while message := await amqp.get(queue):
             properties = dict(message.properties)
             properties["headers"] = _without(properties["headers"] or {}, DELIVERY_COUNTS)
             backlog.add(message.body, (message.method.exchange, message.method.routing_key, properties))
             if not message.method.redelivered:
-                backlog.sequences[""].append(message.body)
+                backlog.sequences[str(properties["priority"]) if takes_turns else ""].append(message.body)
         await amqp.close()
 
 
