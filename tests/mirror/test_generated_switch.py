@@ -19,6 +19,7 @@ EXPECTED_EVENTS = {
     "ack by amqp", "reject by amqp", "bind", "set policy", "delete definition", "send sqs", "delete by sqs",
     "publish sns", "killed the mirror", "killed a source node", "killed a standby node", "compared records",
     "compared messages", "compared delayed messages", "compared dead letters", "compared compacted partitions",
+    "failed back in full", "failed back in place",
 }  # fmt: skip
 
 

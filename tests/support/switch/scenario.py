@@ -15,8 +15,10 @@ from pathlib import Path
 from random import Random
 
 from raftmq.cli.commands.mirror import _compare
+from raftmq.cli.saved_records import FileArchive
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
+from raftmq.mirror.failback import Failback
 from raftmq.mirror.findings import Finding, Kind
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
@@ -84,7 +86,7 @@ class Scenario:
                 self._check("the restored backup", without_fifo_ids(original), without_fifo_ids(copy))
 
             west.run(self._workload.run(west, STEPS), LIMIT_S)
-            findings = west.run(self._switch_back(west, east), LIMIT_S)
+            findings = west.run(self._switch_back(west, east, backup.parent), LIMIT_S)
             self._check("the old cluster", west.run(observe(west)), east.run(observe(east)), findings)
 
     def _check(self, name: str, source: Observation, copy: Observation, findings: Sequence[Finding] = ()) -> None:
@@ -105,11 +107,15 @@ class Scenario:
             self.events["compared delayed messages"] += backlog.delayed.total()
             self.events["compared dead letters"] += backlog.dead_letters.total()
 
-    async def _switch_back(self, current: Site, old: Site) -> Sequence[Finding]:
-        """Fail back as the guide says: delete the old cluster's topics, and mirror in the other direction."""
-        async with old.grpc() as client:
-            for topic in await client.admin.list_topics():
-                await client.admin.delete_topic(topic.name)
+    async def _switch_back(self, current: Site, old: Site, saved: Path) -> Sequence[Finding]:
+        """Fail back as ``raftmq mirror failback`` does, and mirror in the other direction."""
+        async with old.grpc() as client, current.grpc() as new:
+            failback = Failback(RaftmqSource(new), client, FileArchive(saved))
+            plan = await failback.plan(MirrorOptions(["*"]).selects)
+            assert not plan.refused
+            for prepared in await failback.prepare(plan.topics):
+                self.events["failed back in full" if prepared.full_copy_reason else "failed back in place"] += 1
+                await failback.finish(prepared)
         return await self._switch(current, old)
 
     async def _switch(self, source: Site, standby: Site) -> Sequence[Finding]:
@@ -118,6 +124,7 @@ class Scenario:
         mirror.start()
         await asyncio.gather(self._workload.run(source, STEPS, 0.3), self._inject_faults(source, standby, mirror))
         await asyncio.sleep(SETTLE_S)
+        await _until_due_messages_are_routed(source)
         async with standby.grpc() as client:
             verdict = await _compare(client, ["*"], ["all"], PROMOTE_WAIT_S)
             assert verdict.confirmation.is_confirmed, f"seed {self._seed}: the mirror is stuck: {list(mirror.warnings)}"
@@ -144,6 +151,17 @@ class Scenario:
                 node.store.crash()
                 await asyncio.sleep(self._rng.uniform(0, 2))
                 site.sim.start_again(node)
+
+
+async def _until_due_messages_are_routed(site: Site) -> None:
+    """A killed node may hold the lease of a delayed AMQP message. Both clusters would route that after the switch."""
+    async with site.grpc() as client:
+        for group in await client.queues.list_groups():
+            while group.topic.endswith("raftmq.delayed"):
+                _, partitions = await client.queues.describe_group(group.topic, group.group)
+                if not any(counts.ready or counts.leased for counts in partitions):
+                    break
+                await asyncio.sleep(1)
 
 
 async def _back_up(site: Site, directory: Path) -> None:
