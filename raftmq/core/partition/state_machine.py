@@ -213,7 +213,8 @@ class PartitionMachine(StateMachine):
                 self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
         # Nothing below can fail.
         self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
-        self._forget_ids(entry.log_tick)
+        if self.message_ids.total:
+            self._forget_ids(entry.log_tick)
         self.applied_index = entry.index
         self.next_offset = entry.next_offset
         self.log_tick = entry.log_tick

@@ -116,6 +116,9 @@ class StateMachine:
     thread-safe.
     """
 
+    compaction_target: object | None = None
+    """Only a partition of records can have one."""
+
     def __init__(self) -> None:
         self.applied_index = LogIndex(0)
         self.next_offset = Offset(0)

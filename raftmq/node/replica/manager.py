@@ -160,6 +160,8 @@ class ReplicaManager:
         self._rearm = rearm
         self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
         self._hosted: dict[GroupId, Replica] = {}
+        self.group: Callable[[GroupId], Replica | None] = self._hosted.get
+        """Looks up this node's replica of a Raft group. Each record needs that ten times, so it is not a method."""
         self._dirty = Worklist(wake)
         self._touch = self._dirty.add
         self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats, me)
@@ -194,9 +196,6 @@ class ReplicaManager:
     def groups(self) -> dict[GroupId, Replica]:
         """Every replica on this node, by Raft group."""
         return dict(sorted(self._hosted.items()))
-
-    def group(self, group_id: GroupId) -> Replica | None:
-        return self._hosted.get(group_id)
 
     @property
     def newest_term(self) -> Term:

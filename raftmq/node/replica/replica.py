@@ -195,8 +195,7 @@ class Replica:
     @property
     def is_compacted(self) -> bool:
         """Whether records have moved into a compacted segment, or may do so at any moment."""
-        has_target = isinstance(self.machine, PartitionMachine) and self.machine.compaction_target is not None
-        return has_target or self.compaction_state.segment is not None
+        return self.machine.compaction_target is not None or self.compaction_state.segment is not None
 
     @property
     def stored_bytes(self) -> int:
@@ -262,7 +261,7 @@ class Replica:
             self.halted is not None
             or self.node.has_work(self._commit_seen)
             or self.machine.raft_start > self.row.raft_start
-            or self.compaction_state.is_due(self)
+            or (self.machine.compaction_target is not None and self.compaction_state.is_due(self))
         )
 
     def entry(self, index: LogIndex) -> LogEntry | None:

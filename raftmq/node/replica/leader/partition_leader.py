@@ -321,7 +321,7 @@ class PartitionLeader:
         self._await_ack(pending, now)
 
     def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
-        if batch.version != MIRRORED_VERSION:
+        if self.mirror.is_demoted and batch.version != MIRRORED_VERSION:
             self.mirror.expect_writable()
         if room is not None:
             if room.settled:  # acknowledgements are stored in the batch's header, so they count toward its size
