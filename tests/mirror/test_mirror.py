@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import pairwise
 
@@ -23,46 +23,14 @@ from raftmq.mirror.partition_copier import PartitionCopier
 from raftmq.mirror.promotion import describe_topics, findings_of, wait_for_mirror, wait_until_complete
 from raftmq.mirror.quarantine import RETRY_S
 from raftmq.mirror.raftmq_source import RaftmqSource
-from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
+from raftmq.mirror.source import MirrorError, SourceChanged, SourceGroup, SourceTopic
 from raftmq.node.broker import broker_service
 from raftmq.node.broker.mirror_findings import check_comparison, redact
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
+from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, mirrored_topic, mirroring, mirroring_all
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
-
-COPY = PREFIX + TOPIC
-
-
-async def mirrored_topic(client: Client, found: Slice) -> TopicDescription:
-    await Destination(client).create(SourceTopic(COPY, "a test", 1, {}), 0)
-    topic = await client.admin.describe_topic(COPY)
-    for append in pack(found, 0):
-        await Destination(client).append(topic, 0, append, found.end)
-    return topic
-
-
-def mirror(client: Client, *, skip_deleted: bool = False) -> Mirror:
-    options = MirrorOptions([COPY], interval_s=0.3, skip_deleted=skip_deleted)
-    return Mirror(RenamingSource(client), client, options, lambda _: None)
-
-
-@asynccontextmanager
-async def mirroring(client: Client, *, skip_deleted: bool = False) -> AsyncIterator[None]:
-    """Run a mirror during the block, and kill it once it has caught up."""
-    running = asyncio.create_task(mirror(client, skip_deleted=skip_deleted).run())
-    await asyncio.sleep(2)
-    yield
-    assert await wait_until_complete(Destination(client), [COPY], 20)
-    running.cancel()
-    with suppress(asyncio.CancelledError):
-        await running
-
-
-async def catch_up(client: Client, *, skip_deleted: bool = False) -> None:
-    async with mirroring(client, skip_deleted=skip_deleted):
-        pass
 
 
 def test_a_gap_after_every_record_does_not_shorten_batches() -> None:
@@ -362,26 +330,6 @@ def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
             await describe_topics(Destination(client), [COPY])
 
     simulate(scenario)
-
-
-@asynccontextmanager
-async def mirroring_all(client: Client, *topics: str) -> AsyncIterator[None]:
-    """Run a mirror of several topics during the block. It must not end."""
-    options = MirrorOptions([PREFIX + topic for topic in topics], interval_s=0.3)
-    running = asyncio.create_task(Mirror(RenamingSource(client), client, options, lambda _: None).run())
-    await asyncio.sleep(2)
-    yield
-    assert not running.done(), running.result()
-    running.cancel()
-    await asyncio.wait([running])
-
-
-async def differences(client: Client, *patterns: str) -> list[tuple[str, str]]:
-    """Wait as a promotion does, and return the kind and the topic of each difference."""
-    names = [topic.name for topic in await client.admin.list_topics() if topic.mirror_source]
-    topics, is_confirmed, _ = await wait_for_mirror(Destination(client), names, 10)
-    assert is_confirmed
-    return [(one.kind, one.topic) for one in findings_of(topics, patterns or ["*"]) if not one.is_limit]
 
 
 def test_a_failed_topic_is_quarantined_and_retried_while_the_others_are_copied() -> None:

@@ -23,17 +23,8 @@ from raftmq.node.replica.queues import state_export
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
 from raftmq.v1.mirrored_queues_pb2 import QueueRange
-from tests.mirror.test_mirror import (
-    COPY,
-    TOPIC,
-    catch_up,
-    differences,
-    mirrored_topic,
-    mirroring_all,
-    records_at,
-    simulate,
-    write,
-)
+from tests.support.mirrored_copies import COPY, catch_up, differences, mirrored_topic, mirroring_all
+from tests.support.mirrors import TOPIC, records_at, simulate, write
 
 GROUP = "work"
 SETTINGS = QueueSettings(lease_ms=600_000)

@@ -36,7 +36,7 @@ class Node:
     def __init__(self, parked: list[Peeked], *, remove: bool = False, **more: Any) -> None:
         settings = QueueSettings(dead_letter_remove=remove, **more or {"dead_letter_topic": "letters"})
         partition = SimpleNamespace(partition=0, group=PARTITION)
-        topic = SimpleNamespace(topic_id=1, name="orders", partitions=(partition,))
+        topic = SimpleNamespace(topic_id=1, name="orders", partitions=(partition,), mirror_source="")
         self.groups = {
             5: QueueGroupRecord(5, 1, "billing", settings),
             6: QueueGroupRecord(6, 1, "plain", QueueSettings()),
