@@ -14,7 +14,7 @@ from tests.cli.conftest import ENVIRONMENT
 from tests.forking import COMMAND, Forks
 
 pytestmark = pytest.mark.integration
-WAITS = [*COMMAND, "config", "check", "--config", "/dev/stdin"]
+WAITS = [*COMMAND, "config", "check", "/dev/stdin"]
 
 
 def is_forked(pid: int) -> bool:
