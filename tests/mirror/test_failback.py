@@ -78,7 +78,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_bytes().splitlines()]
 
 
-async def refusal(new: Client, old: Client) -> str:
+async def rejection(new: Client, old: Client) -> str:
     return (await Failback(RaftmqSource(new), old, FileArchive(Path())).plan(TOPIC.__eq__)).refused[TOPIC]
 
 
@@ -107,7 +107,7 @@ async def test_planned_switches_back_and_forth_keep_the_topics(pair: Pair, tmp_p
     for number in range(3):
         expected.append(b"%d" % number)
         await write(new, expected[-1])
-        assert "may be swapped" in await refusal(old, new)
+        assert "may be swapped" in await rejection(old, new)
         assert await fail_back(new, old, tmp_path) == ("", {})
         with pytest.raises(TopicReadOnly):
             await write(old, b"late")
@@ -153,7 +153,7 @@ async def test_a_topic_that_is_not_the_source_is_refused(pair: Pair) -> None:
     await pair.east.admin.delete_topic(TOPIC)
     await pair.east.admin.create_topic(TOPIC, partitions=2)
     await write(pair.east, b"a", b"b", b"c")
-    assert "not a promoted copy" in await refusal(pair.west, pair.east)
+    assert "not a promoted copy" in await rejection(pair.west, pair.east)
 
 
 async def test_nothing_is_deleted_if_the_records_cannot_be_saved(pair: Pair, tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ PARTITIONS = 2
 ROUND_TRIP_MS = 80
 STEP_RECORDS = 60
 """How many more records must be copied before the next fault."""
-REFUSAL_MS = 2_000
+REJECTION_MS = 2_000
 """How long a client that must be refused tries to connect."""
 LIMIT_S = 300.0
 """The time after which a run that has not finished fails."""
@@ -174,7 +174,7 @@ async def _tls_problems(standby: Processes) -> list[str]:
     problems = []
     for what, tls in (("without TLS", None), ("without a certificate", standby.config.tls.ca)):
         with suppress(RaftmqError):
-            async with connect(_addresses(_ports(standby)), tls=tls, connect_timeout_ms=REFUSAL_MS) as client:
+            async with connect(_addresses(_ports(standby)), tls=tls, connect_timeout_ms=REJECTION_MS) as client:
                 await client.admin.list_topics()
                 problems.append(f"the destination served a client {what}")
     return problems

@@ -59,7 +59,7 @@ def _compare_offsets(source: Observation, copy: Observation) -> Iterator[Differe
     for key in sorted(source.offsets.keys() | copy.offsets.keys()):
         topic, group, partition = key
         wanted, found = source.offsets.get(key), copy.offsets.get(key)
-        # A coordinator may start a group at offset 0 of an added partition by itself, depending on when it was added.
+        # A coordinator may start a group at offset 0 of an added partition, depending on when it was added.
         is_implied = partition > 0 and wanted is None and found == (0, "")
         if wanted != found and not is_implied:
             text = f"partition {partition} is at {found} instead of {wanted}"
