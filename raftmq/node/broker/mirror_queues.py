@@ -20,32 +20,28 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.method_table import MethodHandler, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.queues import state_export, state_import
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.state_import import Importer, SourceRange, Superseded
 from raftmq.v1 import mirrored_queues_pb2
 
-LIMIT_MS = 30_000
-
 
 class MirroredQueueMethods:
-    """``copy_target`` rejects a request unless its topic is mirrored, and ``leader`` returns the mirroring state of a
-    partition that this node leads.
-    """
+    """``copy_target`` rejects a request unless its topic is mirrored."""
 
     def __init__(
         self,
         view: MetadataView,
         queue_groups: QueueGroupMethods,
         copy_target: Callable[[Any], Target],
-        leader: Callable[[GroupId], MirrorLeader],
+        partitions: MirroredPartitions,
     ) -> None:
         self._view = view
         self._queue_groups = queue_groups
         self._copy_target = copy_target
-        self._leader = leader
+        self._partitions = partitions
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
@@ -112,7 +108,7 @@ class MirroredQueueMethods:
     # -- writing -----------------------------------------------------------------------------------------------------
 
     def _admit(self, partition: GroupId) -> None:
-        self._leader(partition).admit()
+        self._partitions.leader(partition).admit()
 
     async def begin(
         self, request: mirrored_queues_pb2.BeginQueueCopyRequest, context: CallContext

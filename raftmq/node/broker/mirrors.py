@@ -59,9 +59,7 @@ class MirrorService:
             "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
             "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
             **FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
-            **MirroredQueueMethods(
-                self._view, self._queue_groups, self._partition_target, self._partitions.leader
-            ).entries(),
+            **MirroredQueueMethods(self._view, self._queue_groups, self._partition_target, self._partitions).entries(),
             **SealMethods(self._view).entries(),
         }
 
