@@ -29,12 +29,17 @@ from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.replica.leader.depth_limits import Depth, Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
+from raftmq.node.replica.queues import group_calls, peek
+from raftmq.node.replica.queues.driver import QueueDriver
 from raftmq.node.replica.queues.expiry_sweeper import Sweeper
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.group_calls import GroupCalls
+from raftmq.node.replica.queues.group_leader import GroupLeader
+from raftmq.node.replica.queues.held_reader import HeldReader
 from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 from raftmq.node.replica.queues.read_ahead import Lookahead
-from raftmq.node.replica.queues.request_types import PublishRequest, SettleRequest
+from raftmq.node.replica.queues.record_cache import Records
+from raftmq.node.replica.queues.request_types import PublishRequest
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
@@ -51,6 +56,7 @@ OWN = "tests/node/broker/test_own_leases.py"
 RUNS = "tests/testing/sim/test_key_runs.py"
 IDS = "tests/node/broker/test_record_ids.py"
 TOGETHER = "tests/node/replica/test_verdicts_with_batch.py"
+ONE_COMMIT = "tests/node/replica/test_one_commit_delivery.py"
 STALE = "tests/node/broker/test_stale_handles.py"
 
 
@@ -185,9 +191,9 @@ def verdicts_under_way_forgotten(patch: Patch) -> None:
 def verdicts_told_taken(patch: Patch) -> None:
     """A leader tells workers that their verdicts count, whatever became of them."""
 
-    @instead(patch, QueueGroupLeader, "settle")
-    async def settling(settle: Any, self: QueueGroupLeader, request: SettleRequest) -> list[Status]:
-        return [Status.OK for _ in await settle(self, request)]
+    @instead(patch, GroupCalls, "settle")
+    async def settling(settle: Any, self: GroupCalls, *request: Any) -> list[Status]:
+        return [Status.OK for _ in await settle(self, *request)]
 
 
 @mutant(AREA, SETTLING, "test_a_lease_is_counted_from_before_it_was_granted")
@@ -216,9 +222,9 @@ def leases_never_run_out(patch: Patch) -> None:
 def delivered_at_another_offset(patch: Patch) -> None:
     """A message of a batch that was handed out before comes with the record of its neighbour."""
 
-    @instead(patch, QueueGroupLeader, "_deliver")
-    async def delivering(deliver: Any, self: QueueGroupLeader, granted: Any, secret: bytes, max_bytes: int) -> Any:
-        found = await deliver(self, granted, secret, max_bytes)
+    @instead(patch, group_calls, "read_deliveries")
+    async def delivering(deliver: Any, *lease: Any) -> Any:
+        found = await deliver(*lease)
         again = {one.offset: one for one in found if one.attempt > 1}
         return [one._replace(record=again.get(Offset(one.offset + 1), one).record) for one in found]
 
@@ -246,24 +252,24 @@ def published_on_a_lease_that_is_over(patch: Patch) -> None:
 def acknowledged_in_an_entry_of_its_own(patch: Patch) -> None:
     """A leader acknowledges first, and publishes then."""
 
-    async def publishing(self: QueueGroupLeader, request: PublishRequest) -> Any:
+    async def publishing(self: GroupCalls, request: PublishRequest) -> Any:
         statuses = await self.settle(request.acks)
         if Status.LEASE_EXPIRED in statuses:
             raise LeaseExpired("the lease is over", outcome=Outcome.UNKNOWN)
         found = [at for at, status in enumerate(statuses) if status is Status.ALREADY_PROCESSED]
         if found:
             return found
-        return await self.leader.partitions.append(self.leader.partition, request.append, request.acks.timeout_ms)
+        return await self.driver.partitions.append(self.driver.id, request.append, request.acks.timeout_ms)
 
-    patch.setattr(QueueGroupLeader, "publish", publishing)
+    patch.setattr(GroupCalls, "publish", publishing)
 
 
 @mutant(AREA)
 def only_one_lease_of_several(patch: Patch) -> None:
     """Of messages that are handed over together, and came under different leases, those of the first one count."""
 
-    @instead(patch, QueueGroupLeader, "publish")
-    async def publishing(publish: Any, self: QueueGroupLeader, request: PublishRequest) -> Any:
+    @instead(patch, GroupCalls, "publish")
+    async def publishing(publish: Any, self: GroupCalls, request: PublishRequest) -> Any:
         first = request.acks.tokens[0].lease
         kept = [at for at, token in enumerate(request.acks.tokens) if token.lease == first]
         tokens, keys = [request.acks.tokens[at] for at in kept], request.acks.processed_keys
@@ -275,8 +281,8 @@ def only_one_lease_of_several(patch: Patch) -> None:
 def work_done_before_not_acknowledged(patch: Patch) -> None:
     """A worker learns that its work was already done, but the message is not acknowledged."""
 
-    @instead(patch, QueueGroupLeader, "publish")
-    async def publishing(publish: Any, self: QueueGroupLeader, request: PublishRequest) -> Any:
+    @instead(patch, GroupCalls, "publish")
+    async def publishing(publish: Any, self: GroupCalls, request: PublishRequest) -> Any:
         assert self.state is not None
         tokens, processed = request.acks.tokens, self.state.processed
         found = [(at, processed.get(key)) for at, key in enumerate(request.acks.processed_keys)]
@@ -330,9 +336,9 @@ def letters_tried_once(patch: Patch) -> None:
 def letter_of_another(patch: Patch) -> None:
     """Of several dead letters each is copied with the record of the first."""
 
-    @instead(patch, QueueGroupLeader, "peek")
-    async def mixing(peek: Any, self: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peeked], Any]:
-        found, following = await peek(self, request)
+    @instead(patch, peek, "peek")
+    async def mixing(original: Any, self: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], Any]:
+        found, following = await original(self, request)
         if request.unrouted:
             found = [replace(one, record=found[0].record) for one in found]
         return found, following
@@ -351,10 +357,10 @@ def expired_not_parked(patch: Patch) -> None:
 def expired_too_young(patch: Patch) -> None:
     """When the oldest message of a group expires, the others do, too."""
 
-    async def all_of_them(self: Sweeper, _first: int, _wall_ms: int) -> int:
-        return self._leader.next_offset
+    async def all_of_them(self: HeldReader, _first: int, _end: int, _wall_ms: int) -> int:
+        return self._replica.machine.last_stable_offset
 
-    patch.setattr(Sweeper, "_first_since", all_of_them)
+    patch.setattr(HeldReader, "first_since", all_of_them)
 
 
 @mutant(AREA, TIMING, "test_the_ttl_of_a_delayed_message_runs_from_its_due_time")
@@ -496,6 +502,33 @@ def record_ids_forgotten(patch: Patch) -> None:
 def record_ids_in_flight_unknown(patch: Patch) -> None:
     """A leader knows the id of a record only once it is committed."""
     patch.setattr(MessageIdOverlay, "note_records", lambda *_: None)
+
+
+# -- one commit for a record and its lease -----------------------------------------------------------------------------
+
+
+@mutant(AREA, ONE_COMMIT, "test_a_record_of_an_open_transaction_is_not_leased_early")
+def open_transaction_leased_early(patch: Patch) -> None:
+    """A record is leased with its append although its transaction may still abort."""
+    patch.setattr("raftmq.node.replica.queues.driver._MAY_BE_HIDDEN", ())
+
+
+@mutant(AREA, ONE_COMMIT, "test_a_deposed_leader_forgets_the_records_that_it_leased_early")
+def uncommitted_records_stay_cached(patch: Patch) -> None:
+    """A deposed leader keeps the records that it decoded before they were committed."""
+    patch.setattr(Records, "clear", lambda self: None)
+
+
+@mutant(AREA, ONE_COMMIT, "test_one_round_appends_and_leases_a_record_and_acknowledges_the_last")
+def lease_waits_for_the_commit(patch: Patch) -> None:
+    """The lease of a new record is proposed only after the record's commit."""
+    patch.setattr(QueueDriver, "_on_appended", lambda self: None)
+
+
+@mutant(AREA, ONE_COMMIT, "test_an_acknowledgement_that_something_depends_on_does_not_wait")
+def every_acknowledgement_lingers(patch: Patch) -> None:
+    """An acknowledgement waits for another entry although its lease is about to end, or a message waits for it."""
+    patch.setattr(GroupLeader, "linger_until", lambda self, call, acks: self.partition.tick() + 100)
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.replica.queues import state_export, state_import
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.state_import import Importer, SourceRange, Superseded
 from raftmq.v1 import mirrored_queues_pb2
 
@@ -60,21 +60,20 @@ class MirroredQueueMethods:
         return self._view.partition(topic, request.partition).group
 
     @asynccontextmanager
-    async def _group(self, request: Any, context: CallContext) -> AsyncIterator[QueueGroupLeader]:
+    async def _group(self, request: Any, context: CallContext) -> AsyncIterator[GroupCalls]:
         """Yield the queue group that `request` names, registered in its partition, within the call's time limit."""
         partition, record = self._partition(request), self._queue_groups.group(request.topic, request.group)
         try:
             async with asyncio.timeout(context.within(LIMIT_MS) / 1000):
                 group = await self._view.queues.group(partition, record)
-                if group.state is None:
-                    await group.lookahead.step(0)
+                await group.register()
                 yield group
         except TimeoutError:
             raise DeadlineExceeded("the state of the queue group was not copied in time: try again") from None
 
-    async def _current(self, group: QueueGroupLeader, context: CallContext) -> QueueGroup:
+    async def _current(self, group: GroupCalls, context: CallContext) -> QueueGroup:
         """Return a group's state, with everything that was committed before this call. A deposed leader raises."""
-        await self._view.local_partitions.barrier(group.leader.partition, context.within(LIMIT_MS))
+        await self._view.local_partitions.barrier(group.driver.id, context.within(LIMIT_MS))
         if (state := group.state) is None:
             raise UnknownQueueGroup("the group was deleted", field="group")
         return state
@@ -86,11 +85,11 @@ class MirroredQueueMethods:
     ) -> mirrored_queues_pb2.ListQueuePagesResponse:
         async with self._group(request, context) as group:
             if not request.page:
-                await group.sweeper.catch_up()
+                await group.catch_up()
             state = await self._current(group, context)
             return mirrored_queues_pb2.ListQueuePagesResponse(
-                header=self._view.header(group.leader.partition),
-                pages=state_export.list_pages(group.leader.machine, state, request.page),
+                header=self._view.header(group.driver.id),
+                pages=state_export.list_pages(group.driver.machine, state, request.page),
             )
 
     async def read_range(
@@ -100,7 +99,7 @@ class MirroredQueueMethods:
         async with self._group(request, context) as group:
             state = await self._current(group, context)
             return mirrored_queues_pb2.ReadQueueRangeResponse(
-                header=self._view.header(group.leader.partition),
+                header=self._view.header(group.driver.id),
                 range=state_export.read_range(state, request.offset),
                 digest=state_export.digest_of(state, request.offset >> SHIFT),
             )
@@ -115,13 +114,13 @@ class MirroredQueueMethods:
     ) -> mirrored_queues_pb2.BeginQueueCopyResponse:
         self._view.expect_version(MIRRORED_QUEUES)
         async with self._group(request, context) as group:
-            self._admit(group.leader.partition)
+            self._admit(group.driver.id)
             token = await state_import.begin(group)
             state = await self._current(group, context)
             return mirrored_queues_pb2.BeginQueueCopyResponse(
-                header=self._view.header(group.leader.partition),
+                header=self._view.header(group.driver.id),
                 fencing_token=token,
-                pages=state_export.list_pages(group.leader.machine, state, 0),
+                pages=state_export.list_pages(group.driver.machine, state, 0),
             )
 
     async def write_range(
@@ -131,7 +130,7 @@ class MirroredQueueMethods:
         expect_at_most(OFFSET_MAX, request.restart_offset, "restart_offset")
         source = None if request.HasField("restart_offset") else _checked(request.range)
         async with self._group(request, context) as group:
-            partition = group.leader.partition
+            partition = group.driver.id
             importer = Importer(group, request.fencing_token, partial(self._admit, partition))
             response = mirrored_queues_pb2.WriteQueueRangeResponse(header=self._view.header(partition))
             try:

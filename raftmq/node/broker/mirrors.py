@@ -125,7 +125,7 @@ class MirrorService:
             record = self._queue_groups.group(topic.name, position.group)
             queue = await self._view.queues.group(group, record)
             self._partitions.leader(group).admit()
-            machine, state = queue.leader.machine, queue.state
+            machine, state = queue.driver.machine, queue.state
             offset = Offset(max(machine.whole_from, min(position.offset, machine.next_offset)))
             is_in_log = position.offset >= machine.whole_from
             if state is None or state.start > offset or (state.start < offset and is_in_log):

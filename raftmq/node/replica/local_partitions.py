@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from raftmq.common.ids import GroupId, NodeId, Offset, ProducerId, QueueId, ReplicaId, Term, Tick
+from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ProducerId, QueueId, ReplicaId, Term, Tick
 from raftmq.core.partition.producer_state import knows_end
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
@@ -46,6 +46,18 @@ Propose = Callable[[], None]
 InTurn = Callable[[Propose], Awaitable[None]]
 """Calls its argument once, as soon as that is allowed. It raises the argument's error, or the reason for not calling
 it."""
+
+
+def propose_command(replica: Replica, draft: Proposal, done: Callable[[object], None]) -> LogIndex:
+    """Call ``Replica.propose_command``, and raise its errors as NotLeader or Overloaded."""
+    try:
+        return replica.propose_command(draft, done)
+    except raft.NotLeader:
+        raise NotLeader("leadership is being handed over to another node: try again") from None
+    except raft.TooMuchUncommitted:
+        raise Overloaded(
+            "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
+        ) from None
 
 
 class LocalPartitions(PartitionReader):
@@ -129,14 +141,7 @@ class LocalPartitions(PartitionReader):
         """Propose a state machine command without waiting for it to commit. ``done`` receives the result or
         LeadershipLost. Raises NotLeader or Overloaded.
         """
-        try:
-            self._led(group_id).propose_command(draft, done)
-        except raft.NotLeader:
-            raise NotLeader("leadership is being handed over to another node: try again") from None
-        except raft.TooMuchUncommitted:
-            raise Overloaded(
-                "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
-            ) from None
+        propose_command(self._led(group_id), draft, done)
         self.replicas.touch(group_id)
 
     # -- appending -------------------------------------------------------------------------------------------------

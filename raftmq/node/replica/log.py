@@ -310,7 +310,7 @@ class EntryCache:
         position = bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)
         found: list[LogEntry] = []
         taken = 0
-        for entry in self._entries[position:]:
+        for entry in map(self._entries.__getitem__, range(position, len(self._entries))):
             if entry.base_offset >= end:
                 break
             if entry.kind is not EntryKind.DATA:

@@ -93,6 +93,8 @@ class Replica:
         self.row = row
         self.leadership: PartitionLeader | None = None
         """The leader state while this replica leads its group, and otherwise None."""
+        self.on_appended: Callable[[], None] | None = None
+        """Called when a leader has sealed new records. What it proposes is written and replicated with them."""
         is_summarized = machine.applied_index - max(log.stored_index, row.raft_start) < owner.summary_every
         self.flushed = machine.applied_index if is_summarized else log.stored_index
         """The applied index at the last periodic flush. If it is behind, the replica gets another one."""
@@ -290,7 +292,7 @@ class Replica:
         self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
-        chain = self._end.chain
+        chain, offset = self._end.chain, self._end.offset
         try:
             self._take_all(outbox)
             if self._snapshot is not None:
@@ -310,6 +312,9 @@ class Replica:
             if self.machine.raft_start > self.row.raft_start:
                 self._trim(outbox)
             if self.leadership is not None:
+                if self.on_appended is not None and self._end.offset > offset:
+                    self.on_appended()
+                    self._take_all(outbox)
                 self._replication.fill(self.id, outbox)
                 self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:

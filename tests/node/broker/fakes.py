@@ -481,7 +481,7 @@ class FakeOperations:
 
 class FakeQueues:
     """Queues of partitions that have no leader, unless a test gives them one: ``leaders(partition, record)``, with the
-    methods of ``QueueGroupLeader`` that it needs."""
+    methods of ``GroupCalls`` that it needs."""
 
     leaders: Callable[[GroupId, QueueGroupRecord], Any] | None = None
 

@@ -22,12 +22,19 @@ from raftmq.core.records.batch import check_batch, check_records, decode_records
 from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL
 from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
 from raftmq.errors import NotLeader, UnknownTopic
+from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, types_pb2
 
 PARTITION = GroupId(9)
+
+
+@pytest.fixture(autouse=True)
+def _inspect_the_stub(monkeypatch):
+    monkeypatch.setattr(dead_letters, "peek", lambda group, request: group.peek(request))
+    monkeypatch.setattr(dead_letters, "routed", lambda group, most: group.routed(most))
 
 
 class Node:

@@ -44,7 +44,7 @@ async def waiting(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> W
     waiting = Waiting()
 
     def leader(partition: GroupId, _: QueueGroupRecord) -> object:
-        async def receive(request: ReceiveRequest) -> Received:
+        async def receive(request: ReceiveRequest, acks: object = None) -> Received:
             if partition == NEXT or not request.wait_ms:
                 return NOTHING
             raise await waiting()

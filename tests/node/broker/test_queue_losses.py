@@ -54,7 +54,7 @@ def test_what_expires_is_parked_on_time_though_nobody_calls(queues: Queues, is_o
     index = queues.machine.applied_index
     queues.pass_time(3)
     assert queues.machine.applied_index == index, "nothing is written while nothing is due"
-    assert not is_own or queues.node_core(queues.lead).queues.leader(ORDERS)._timer is None, "nor looked at"
+    assert not is_own or queues.node_core(queues.lead).queues.driver(ORDERS)._timer is None, "nor looked at"
 
 
 def test_a_new_leader_parks_on_time(queues: Queues) -> None:

@@ -234,6 +234,7 @@ async def test_a_redrive_tells_of_each_partition_and_fails_where_all_do(
         assert replace(request, timeout_ms=0) == RedriveRequest(wanted, 7, 0, per_s=3, dry_run=True)
         return refused if group_id == 2 else RedriveCount(5, 2, 1)
 
+    monkeypatch.setattr("raftmq.node.broker.queues.admin.redrive", lambda group, request: group.redrive(request))
     answers(monkeypatch, "redrive", redriven)
     chosen = queue_pb2.ParkedFilter(reason="bad", parked_after=Timestamp(seconds=5))
     request = asked("Redrive", filter=chosen, max_messages=7, rate_per_s=3, dry_run=True)

@@ -9,7 +9,7 @@ import pytest
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.replica.queues.read_ahead import AHEAD
-from raftmq.node.replica.queues.single_active_worker import GONE_AFTER_S
+from raftmq.node.replica.queues.single_active_worker import GONE_AFTER_MS
 from raftmq.v1 import queue_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
@@ -100,7 +100,7 @@ def test_a_worker_stays_active_while_it_has_a_lease_and_a_while_longer(queues: Q
     queues.take(1, worker="a", lease=milliseconds(20_000))
     other = queues.wait(worker="b")
     index = queues.machine.applied_index
-    queues.pass_time(20 + GONE_AFTER_S - 0.2)
+    queues.pass_time(20 + GONE_AFTER_MS / 1000 - 0.2)
     assert not other.done()
     assert queues.machine.applied_index <= index + 1, "who waits for its turn costs nothing"
     queues.pass_time(0.4)

@@ -37,7 +37,7 @@ class Queue:
     is_called: asyncio.Event = field(default_factory=asyncio.Event)
     is_cancelled: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def receive(self, request: ReceiveRequest) -> Received:
+    async def receive(self, request: ReceiveRequest, acks: object = None) -> Received:
         self.attempts.append(request.attempt_id)
         self.is_called.set()
         try:

@@ -38,7 +38,7 @@ class Queues:
         self.let_go = asyncio.Event()
         self.gone = asyncio.Event()
 
-    async def receive(self, _: ReceiveRequest) -> Received:
+    async def receive(self, _: ReceiveRequest, acks: object = None) -> Received:
         await asyncio.Event().wait()
         raise AssertionError
 
@@ -217,7 +217,7 @@ async def test_the_active_worker_gives_way_when_its_stream_ends(
 ) -> None:
     left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    async def receive(request: ReceiveRequest) -> Received:
+    async def receive(request: ReceiveRequest, acks: object = None) -> Received:
         if request.leaves:
             left.set_result(request.worker)
         return Received(bytes(16), 1_000, 0, [] if request.leaves else [Delivery(1, 7, types_pb2.Record(), 1, 0, 5)])

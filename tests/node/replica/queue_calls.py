@@ -10,7 +10,8 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.node.replica.leader.append import Ack, AppendRequest
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues import peek as inspection
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveCount, RedriveRequest
 from raftmq.node.replica.queues.request_types import (
@@ -25,7 +26,7 @@ from tests.node.replica.world import GROUP
 T = TypeVar("T")
 
 
-async def ask(queues: LocalQueues, group: QueueGroupRecord, call: Callable[[QueueGroupLeader], Awaitable[T]]) -> T:
+async def ask(queues: LocalQueues, group: QueueGroupRecord, call: Callable[[GroupCalls], Awaitable[T]]) -> T:
     """What the leader of `group` answers to a call."""
     return await call(await queues.group(GROUP, group))
 
@@ -64,14 +65,14 @@ async def publish(
 async def peek(
     queues: LocalQueues, group: QueueGroupRecord, state: RecordState, offset: int = 0, most: int = 100
 ) -> tuple[list[Peeked], Offset | None]:
-    return await ask(queues, group, lambda leader: leader.peek(PeekRequest(state, offset, most)))
+    return await ask(queues, group, lambda leader: inspection.peek(leader, PeekRequest(state, offset, most)))
 
 
 async def unrouted(
     queues: LocalQueues, group: QueueGroupRecord, offset: int = 0, most: int = 100
 ) -> tuple[list[Peeked], Offset | None]:
     request = PeekRequest(RecordState.PARKED, offset, most, unrouted=True)
-    return await ask(queues, group, lambda leader: leader.peek(request))
+    return await ask(queues, group, lambda leader: inspection.peek(leader, request))
 
 
 async def redrive(
@@ -84,7 +85,7 @@ async def redrive(
     dry_run: bool = False,
 ) -> RedriveCount:
     request = RedriveRequest(ParkedFilter(frozenset(offsets)), messages, timeout_ms, dry_run=dry_run)
-    return await ask(queues, group, lambda leader: leader.redrive(request))
+    return await ask(queues, group, lambda leader: inspection.redrive(leader, request))
 
 
 def tokens_of(received: Received) -> list[DeliveryToken]:

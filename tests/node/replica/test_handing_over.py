@@ -12,8 +12,9 @@ from raftmq.core.partition.queues.commands import Extend, Extended, Hold, Settle
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import DeadlineExceeded, MessageTooLarge, NotLeader, Outcome
 from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.node.replica.queues.queue_leader import ENTRY_BYTES
+from raftmq.node.replica.queues.outputs import ENTRY_BYTES
 from raftmq.node.replica.queues.request_types import DeliveryToken, PublishRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
@@ -34,19 +35,19 @@ def handover(offset: int, value: bytes, key: bytes = b"", limit_ms: int = LIMIT_
 
 
 def hand_over(host: LocalQueues, what: PublishRequest) -> asyncio.Task[Ack | list[int]]:
-    return asyncio.create_task(host.leader(PARTITION).group(RECORD).publish(what))
+    return asyncio.create_task(GroupCalls(host.driver(PARTITION), RECORD).publish(what))
 
 
 async def test_it_waits_for_what_was_asked_before_and_goes_before_what_is_asked_later() -> None:
     world = leased(records=2)
     host = host_of(world)
-    leader = host.leader(PARTITION)
-    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    driver = host.driver(PARTITION)
+    before = asyncio.create_task(driver.execute([Extend(GROUP, LeaseId(1), SECRET, 400)], LIMIT_MS))
     await asyncio.sleep(0)
     await asyncio.sleep(0)  # it is in progress
     first, second = hand_over(host, handover(0, b"one")), hand_over(host, handover(1, b"two"))
     await drive(world, before, first, second)
-    assert isinstance(before.result(), Extended)
+    assert isinstance(before.result()[0], Extended)
     answers = first.result(), second.result()
     assert all(isinstance(answer, Ack) for answer in answers)
     assert world.run(5_000, lambda: depths(world) == [(2, 0)] * 3)
@@ -72,8 +73,8 @@ async def test_the_same_again_is_a_duplicate_and_another_message_of_the_work_pub
 async def test_whose_turn_does_not_come_has_surely_done_nothing() -> None:
     world = leased()
     host = host_of(world)
-    leader = host.leader(PARTITION)
-    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    driver = host.driver(PARTITION)
+    before = asyncio.create_task(driver.execute([Extend(GROUP, LeaseId(1), SECRET, 400)], LIMIT_MS))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     with pytest.raises(DeadlineExceeded) as caught:  # the world stands still
@@ -82,7 +83,7 @@ async def test_whose_turn_does_not_come_has_surely_done_nothing() -> None:
     late = hand_over(host, handover(0, b"one"))
     for _ in range(3):
         await asyncio.sleep(0)
-    leader.close()
+    driver.close()
     with pytest.raises(NotLeader):
         await late
     await drive(world, before)
@@ -93,11 +94,11 @@ async def test_what_is_gathered_becomes_entries_that_other_nodes_take() -> None:
     """While a turn is waited for ops gather without end; together they could be more than a message may hold."""
     world = leased()
     host = host_of(world)
-    leader = host.leader(PARTITION)
+    driver = host.driver(PARTITION)
     keys = tuple(bytes([number]) * 250 for number in range(200))
     op = Settle(GROUP, LeaseId(99), SECRET, SettleKind.ACK, tuple(range(200)), processed_keys=keys)
     before = world.group(world.elect()).node.last_index
-    tasks = [asyncio.create_task(leader.execute(op)) for _ in range(60)]
+    tasks = [asyncio.create_task(driver.execute([op], LIMIT_MS)) for _ in range(60)]
     await drive(world, *tasks)
     written = world.group(world.elect()).node.last_index - before
     assert written >= 60 * 200 * 250 // ENTRY_BYTES
@@ -105,11 +106,11 @@ async def test_what_is_gathered_becomes_entries_that_other_nodes_take() -> None:
 
 
 async def test_an_op_that_no_other_node_would_take_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftmq.node.replica.queues.queue_leader.OP_BYTES_MAX", 10_000)
+    monkeypatch.setattr("raftmq.node.replica.queues.driver.OP_BYTES_MAX", 10_000)
     world = leased()
-    leader = host_of(world).leader(PARTITION)
+    driver = host_of(world).driver(PARTITION)
     before = world.group(world.elect()).node.last_index
-    task = asyncio.create_task(leader.execute(Hold(Offset(0), bytes(20_000))))
+    task = asyncio.create_task(driver.execute([Hold(Offset(0), bytes(20_000))], LIMIT_MS))
     with pytest.raises(MessageTooLarge):
         await task
     assert world.group(world.elect()).node.last_index == before
@@ -118,11 +119,11 @@ async def test_an_op_that_no_other_node_would_take_is_refused(monkeypatch: pytes
 async def test_a_turn_that_nobody_waits_for_is_not_kept() -> None:
     world = leased()
     host = host_of(world)
-    leader = host.leader(PARTITION)
-    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    driver = host.driver(PARTITION)
+    before = asyncio.create_task(driver.execute([Extend(GROUP, LeaseId(1), SECRET, 400)], LIMIT_MS))
     await asyncio.sleep(0)
     await asyncio.sleep(0)  # it is in progress
     with pytest.raises(DeadlineExceeded):  # the world stands still
         await hand_over(host, handover(0, b"one", limit_ms=1))
-    assert not leader._idle_callbacks
+    assert driver.leader.outputs.has_room
     await drive(world, before)

@@ -152,7 +152,7 @@ def test_memory_is_given_back_once_where_the_caller_goes_in_the_moment_of_the_ap
     """The batch is in the log by then: what waits for its acknowledgement gives the memory back, and nobody else."""
     claims = full.fill()
     host = full.host(full.lead)
-    leader = full.node_core(full.lead).queues.leader(GROUP)
+    leader = full.node_core(full.lead).queues.driver(GROUP).leader.outputs
     task = full.hand_over(claims[0], limit=replace(LIMIT, max_records=10))
     appended = leader.when_idle
 

@@ -92,7 +92,7 @@ def test_a_replica_that_has_lost_a_held_record_is_rebuilt_and_the_record_is_deli
     damaged = cluster.group(lead, GROUP)
     cluster.nodes[lead].store.write([PutState(damaged.generation, StateKind.QUEUE_HELD, held_key(7), None)])
     with pytest.raises(DataLoss):
-        cluster.do(lead, cluster.node_core(lead).queues.leader(GROUP).held.get(Offset(7)))
+        cluster.do(lead, cluster.node_core(lead).queues.driver(GROUP).held.get(Offset(7)))
     cluster.until(lambda: cluster.group(lead, GROUP).generation != damaged.generation)
     assert redriven_values(cluster) == [b"id-%d" % number for number in range(COUNT)]
 
@@ -102,7 +102,7 @@ def test_held_records_are_read_ahead_only_in_order(cluster: LargeState, monkeypa
     cluster.until_trimmed()
     cluster.pass_time(1)
     lead, reads = cluster.lead, list[int]()
-    held, store = cluster.node_core(lead).queues.leader(GROUP).held, cluster.nodes[lead].store
+    held, store = cluster.node_core(lead).queues.driver(GROUP).held, cluster.nodes[lead].store
     read = store.state_values
     monkeypatch.setattr(store, "state_values", lambda *what: reads.append(len(what[2])) or read(*what))
     for offset in (200, 100, *range(15)):

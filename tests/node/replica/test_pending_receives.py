@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from raftmq.node.replica.queues.pending_receives import PendingReceive, PendingReceives
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 
-async def test_totals_and_due_calls_follow_a_call_through_a_grant_and_a_retry() -> None:
-    pending, loop = PendingReceives(), asyncio.get_running_loop()
+def test_totals_and_due_calls_follow_a_call_through_a_grant_and_a_retry() -> None:
+    pending = PendingReceives()
     first, second = (
-        PendingReceive(ReceiveRequest("worker", count, 1_000, 1_000), loop.create_future(), 0, 0, 0, 0)
-        for count in (1, 10)
+        PendingReceive(ReceiveRequest("worker", count, 1_000, 1_000), lambda _: None, 0, 0, 0, 0) for count in (1, 10)
     )
     pending.append(first)
     pending.append(second)

@@ -74,11 +74,11 @@ def test_messages_are_acknowledged_in_the_entry_that_leases_the_next_ones(queue:
     acks = SettleRequest([*tokens, late], SettleKind.ACK, 10_000)
     request = ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
     entries = queue.machine.applied_index
-    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.ack_and_receive(acks, request))
+    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.receive(request, acks))
     task = queue.process(queue.lead).loop.create_task(work)
     queue.until(task.done)
-    statuses, received = task.result()
-    assert statuses == [Status.OK, Status.OK, Status.LEASE_EXPIRED]
+    received = task.result()
+    assert received.acked == [Status.OK, Status.OK, Status.LEASE_EXPIRED]
     assert [delivery.offset for delivery in received.deliveries] == [2]
     assert (queue.leased, queue.machine.applied_index - entries) == (1, 1)
 
@@ -89,7 +89,7 @@ def test_the_new_lease_is_released_if_the_acknowledgement_fails(queue: Asked) ->
     first = queue.ask("a")
     tokens = [DeliveryToken(delivery.lease, delivery.offset, first.secret) for delivery in first.deliveries]
     acks, request = SettleRequest(tokens, SettleKind.ACK, timeout_ms=0), ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
-    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.ack_and_receive(acks, request))
+    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.receive(request, acks))
     task = queue.process(queue.lead).loop.create_task(work)
     queue.until(task.done)
     assert isinstance(task.exception(), DeadlineExceeded)
@@ -172,11 +172,11 @@ def test_remembered_calls_are_limited_in_number_and_age(queue: Asked, monkeypatc
     names = (f"call {number}" for number in count())
     queue.call("a", messages=1)
     queue.call("b", messages=1)
-    known = queue.node_core(queue.lead).queues.leader(GROUP).receive_retries
+    known = queue.node_core(queue.lead).queues.driver(GROUP).leader.receive_retries
     for _ in range(2):
         queue.ask(next(names))
     assert len(known) == 3
     assert [delivery.offset for delivery in queue.ask("b").deliveries] == [1]
     assert queue.ask("a").deliveries == [], "it is a new call: both messages are leased"
-    queue.pass_time(pending_receives.REMEMBERED_S + 2)
+    queue.pass_time(pending_receives.REMEMBERED_MS / 1000 + 2)
     assert len(known) == 0

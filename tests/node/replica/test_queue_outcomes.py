@@ -14,7 +14,7 @@ from raftmq.core.partition.queues.settings import AtEnd
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.errors import LeadershipLost, NotLeader, Outcome, Overloaded, RaftmqError
 from raftmq.node.replica.queues import peek
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest, describe, offsets_in
 from raftmq.node.replica.queues.request_types import DeliveryToken, ExtendRequest, SettleRequest
 from raftmq.settings import QueueSettings
@@ -29,17 +29,17 @@ RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
 LIMIT_MS = 60_000
 
 
-def group_of(world: World) -> QueueGroupLeader:
-    return host_of(world).leader(PARTITION).group(RECORD)
+def group_of(world: World) -> GroupCalls:
+    return GroupCalls(host_of(world).driver(PARTITION), RECORD)
 
 
-def park_all(group: QueueGroupLeader) -> asyncio.Task[list[Status]]:
+def park_all(group: GroupCalls) -> asyncio.Task[list[Status]]:
     tokens = [DeliveryToken(1, at, SECRET) for at in range(20)]
     return asyncio.create_task(group.settle(SettleRequest(tokens, SettleKind.PARK, LIMIT_MS)))
 
 
-def redrive(group: QueueGroupLeader) -> asyncio.Task[RedriveCount]:
-    return asyncio.create_task(group.redrive(RedriveRequest(ParkedFilter(), 20, LIMIT_MS)))
+def redrive(group: GroupCalls) -> asyncio.Task[RedriveCount]:
+    return asyncio.create_task(peek.redrive(group, RedriveRequest(ParkedFilter(), 20, LIMIT_MS)))
 
 
 @pytest.mark.parametrize(
@@ -51,11 +51,11 @@ async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
     group = group_of(leased())
     answers: list[QueueAnswer | RaftmqError] = [Extended(1), rejection]
 
-    def submit(op: QueueOp, done, enlistment: object = None) -> None:
+    def submit(op: QueueOp, done, *_) -> None:
         assert isinstance(op, Extend)
         done(answers.pop(0))
 
-    group.leader.submit = submit
+    group.leader.outputs.submit = submit
     claims = [DeliveryToken(1, 0, SECRET), DeliveryToken(2, 1, SECRET)]
     with pytest.raises(expected) as caught:
         await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))
@@ -73,16 +73,16 @@ async def test_a_redrive_that_ends_early_tells_how_far_it_came(monkeypatch: pyte
     world = leased(records=20)
     group = group_of(world)
     await drive(world, park_all(group))
-    asked, real = 0, group.leader.execute
+    asked, real = 0, group.driver.execute
 
-    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
+    async def ask(*arguments):
         nonlocal asked
         asked += 1
         if asked > 2:
             raise NotLeader("gone")
-        return await real(op)
+        return await real(*arguments)
 
-    group.leader.execute = ask  # type: ignore[method-assign]
+    group.driver.execute = ask  # type: ignore[method-assign]
     task = redrive(group)
     await drive(world, task)
     count = task.result()
@@ -98,14 +98,14 @@ async def test_a_redrive_begins_nothing_in_its_last_moment(monkeypatch: pytest.M
     group = group_of(world)
     await drive(world, park_all(group))
     clock = LoopClock()
-    real, late = group.leader.execute, clock.at_call(2, LIMIT_MS / 1000 - 1)
+    real, late = group.driver.execute, clock.at_call(2, LIMIT_MS / 1000 - 1)
 
-    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
-        answer = await real(op)
+    async def ask(*arguments):
+        answer = await real(*arguments)
         late()
         return answer
 
-    group.leader.execute = ask  # type: ignore[method-assign]
+    group.driver.execute = ask  # type: ignore[method-assign]
     task = redrive(group)
     await drive(world, task)
     assert (task.result().matched, task.result().redriven) == (20, 10)

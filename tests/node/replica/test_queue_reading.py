@@ -11,7 +11,7 @@ from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.replica.leader.append import Acks
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues import deliveries
 from raftmq.node.replica.queues.peek import PEEK_BYTES, Peeked
 from raftmq.node.replica.queues.record_cache import DecodedBatch, Records
 from raftmq.node.replica.queues.request_types import ReceiveRequest, SettleKind
@@ -115,5 +115,5 @@ def test_a_lease_whose_records_are_gone_ends_no_worker(queue: Queue, monkeypatch
         return await at(records, offset)
 
     monkeypatch.setattr(Records, "at", trimmed)
-    monkeypatch.setattr(QueueGroupLeader, "_cached_deliveries", lambda *_: None)  # as if the cache had evicted them
+    monkeypatch.setattr(deliveries, "_cached_deliveries", lambda *_: None)  # as if the cache had evicted them
     assert take(queue, SettleKind.ACK, 3) == [3]

@@ -17,7 +17,7 @@ from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.node.replica.queues.queue_leader import QueueLeader
+from raftmq.node.replica.queues.outputs import Outputs
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import GROUP as PARTITION
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
@@ -34,7 +34,7 @@ class Setting:
         self.number = self.world.elect()
         log: Any = SimpleNamespace(replicas=self.world.nodes[NodeId(self.number)].replicas, reader=None)
         queues = LocalQueues(log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
-        self.queues: QueueLeader = queues.leader(PARTITION)
+        self.queues: Outputs = queues.driver(PARTITION).leader.outputs
         self.leader: PartitionLeader = self.world.leadership(self.number)
 
     async def reserve(

@@ -57,7 +57,7 @@ class Queue(Partition):
 
     def damage(self, offsets: set[int]) -> None:
         """Reads for the queue of these fail on the leader, for as long as they are among `offsets`."""
-        records = self.node_core(self.lead).queues.leader(GROUP).records
+        records = self.node_core(self.lead).queues.driver(GROUP).records
         read = records._read
 
         async def damaged(offset: Offset, max_bytes: int) -> list[BatchRow]:
@@ -65,7 +65,7 @@ class Queue(Partition):
                 raise DataLoss(f"offset {offset} fails its checksum")
             return [row for row in await read(offset, max_bytes) if row.base_offset not in offsets]
 
-        self.node_core(self.lead).queues.leader(GROUP).records = Records(damaged, records._held, records._cache)
+        self.node_core(self.lead).queues.driver(GROUP).records = Records(damaged, records._held, records._cache)
 
     def limit(self, size: int) -> None:
         for number in self.nodes:

@@ -27,8 +27,8 @@ from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, previ
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest
+from raftmq.node.replica.queues.group_calls import GroupCalls
+from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest, peek
 from raftmq.v1 import monitoring_pb2
 
 LIMIT_MS = 10_000
@@ -71,7 +71,7 @@ class DeadLetterMethods:
             return [self._view.partition(topic, request.partition)]
         return list(topic.partitions)
 
-    async def _leader(self, request: Count | Listing) -> QueueGroupLeader:
+    async def _leader(self, request: Count | Listing) -> GroupCalls:
         partition = self._view.partition(self._view.topic(request.topic), request.partition)
         return await self._view.queues.group(partition.group, self._groups.group(request.topic, request.group))
 
@@ -168,19 +168,19 @@ class DeadLetterMethods:
         return response
 
 
-async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> AsyncGenerator[Peeked, None]:
+async def _messages(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[Peeked, None]:
     """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:
         async for _, letters in _scan_dead_letters(leader, request.filter, first):
             for offset, _ in letters:
-                found, _ = await leader.peek(PeekRequest(state, offset, 1))
+                found, _ = await peek(leader, PeekRequest(state, offset, 1))
                 if found and found[0].offset == offset:  # else it was redriven meanwhile
                     yield found[0]
         return
     following: int | None = first
     while following is not None:
-        found, following = await leader.peek(PeekRequest(state, following, (request.limit or LIMIT) + 1))
+        found, following = await peek(leader, PeekRequest(state, following, (request.limit or LIMIT) + 1))
         for peeked in found:
             yield peeked
         if not found:
@@ -188,7 +188,7 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
 
 
 async def _scan_dead_letters(
-    leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
+    leader: GroupCalls, wanted: monitoring_pb2.LetterFilter, first: int
 ) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
     """Scan a queue's dead letters from the offset `first`, in chunks. For each chunk, yield the queue's current state
     and the dead letters that match the filter `wanted`.

@@ -36,7 +36,7 @@ from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import Flow, Traffic
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.queue_leader import log_tick_now
+from raftmq.node.replica.queues.driver import log_tick_now
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import connections_pb2, monitoring_pb2
 

@@ -36,8 +36,16 @@ from raftmq.node.broker.dispatch.request_validation import (
 )
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveRequest
+from raftmq.node.replica.queues.group_calls import GroupCalls
+from raftmq.node.replica.queues.peek import (
+    ParkedFilter,
+    Peeked,
+    PeekRequest,
+    RedriveRequest,
+    drop_parked,
+    peek,
+    redrive,
+)
 from raftmq.node.replica.queues.request_types import GroupDepth
 from raftmq.v1 import queue_pb2
 
@@ -157,7 +165,7 @@ class QueueAdminMethods:
     async def peek(self, request: queue_pb2.PeekRequest, _context: CallContext) -> queue_pb2.PeekResponse:
         partition, record, group = await self._leader(request)
         asked = PeekRequest(STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
-        peeked, next_offset = await group.peek(asked)
+        peeked, next_offset = await peek(group, asked)
         return queue_pb2.PeekResponse(
             header=self._view.header(partition.group),
             messages=[peeked_to_proto(message) for message in peeked],
@@ -191,8 +199,8 @@ class QueueAdminMethods:
     async def redrive(self, request: queue_pb2.RedriveRequest, context: CallContext) -> queue_pb2.RedriveResponse:
         partition, _, group = await self._leader(request)
         messages, timeout_ms = request.max_messages or REDRIVE_DEFAULT, context.within(_redrive_limit_ms(request))
-        count = await group.redrive(
-            RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
+        count = await redrive(
+            group, RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
         )
         response = queue_pb2.RedriveResponse(header=self._view.header(partition.group))
         response.partitions.add(
@@ -213,7 +221,8 @@ class QueueAdminMethods:
         self, request: queue_pb2.DropParkedRequest, context: CallContext
     ) -> queue_pb2.DropParkedResponse:
         partition, _, group = await self._leader(request)
-        matched, dropped = await group.drop_parked(
+        matched, dropped = await drop_parked(
+            group,
             _filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
             context.within(REDRIVE_LIMIT_MS),
@@ -233,7 +242,7 @@ class QueueAdminMethods:
 
     async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
         partition, _, group = await self._leader(request)
-        purged = await group.sweeper.purge(context.within(REDRIVE_LIMIT_MS))
+        purged = await group.purge(context.within(REDRIVE_LIMIT_MS))
         return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)
 
     def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
@@ -358,7 +367,7 @@ class QueueAdminMethods:
     def _known_group(self, request: Any) -> QueueGroupRecord:
         return self._groups.group(request.topic, request.group)
 
-    async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
+    async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, GroupCalls]:
         """Return the partition and the queue group that a request names, and the object through which the partition
         leader serves that queue group.
         """

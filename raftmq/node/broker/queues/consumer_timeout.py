@@ -8,7 +8,7 @@ from dataclasses import replace
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.commands import Status
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.request_types import ExtendRequest
 
 
@@ -22,7 +22,7 @@ class ConsumerTimeout:
     timeout_ms: int = 0
     wall_ms: Callable[[], int] = int
 
-    async def extend(self, group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
+    async def extend(self, group: GroupCalls, request: ExtendRequest) -> tuple[list[Status], int | None]:
         """Extend the leases in `request`. Leases older than the consumer timeout are not extended, and are reported as
         expired.
         """

@@ -36,8 +36,8 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PRODUCE
 from raftmq.node.broker.queues.dead_letter_copies import Copies
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.peek import Peeked, PeekRequest
+from raftmq.node.replica.queues.group_calls import GroupCalls
+from raftmq.node.replica.queues.peek import Peeked, PeekRequest, peek, routed
 
 INTERVAL_S = 1.0
 STUCK_S = 0.000_5
@@ -142,7 +142,7 @@ class DeadLetters:
     ) -> bool:
         """Copy the next batch of dead letters to their dead-letter topics, and return whether more remain."""
         leader = await self._view.queues.group(partition.group, group)
-        found, following = await leader.peek(PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
+        found, following = await peek(leader, PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
         letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
         if unreadable := len(found) - len(letters):
             self._failed(
@@ -164,7 +164,7 @@ class DeadLetters:
             await self._remove_copied(leader)
         return following is not None
 
-    async def _remove_copied(self, leader: QueueGroupLeader) -> None:
+    async def _remove_copied(self, leader: GroupCalls) -> None:
         """Remove dead letters from their source queue that were copied to a dead-letter topic before the setting
         ``dead_letter_remove`` was enabled.
 
@@ -173,7 +173,7 @@ class DeadLetters:
         """
         if self._view.controller.image.cluster_version < PARKINGS_NAMED:
             return
-        while copied := leader.routed(REMOVE_STEP):
+        while copied := routed(leader, REMOVE_STEP):
             offsets, ticks = [parked.offset for parked in copied], [parked.parked_tick for parked in copied]
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 

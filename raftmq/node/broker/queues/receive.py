@@ -183,22 +183,20 @@ class ReceiveMethod:
             request.worker_priority,
         )
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
-        statuses = None
+        acks = None
         if request.acks:
             acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, min(limit_ms, asked.timeout_ms))
-            statuses, received = await leader.ack_and_receive(acks, asked)
-        else:
-            received = await leader.receive(asked)
-            if not (received.deliveries or asked.wait_ms or asked.leaves):
-                # A deposed leader that does not know it yet would wrongly report an empty queue.
-                await self._view.local_partitions.barrier(partition.group, limit_ms)
+        received = await leader.receive(asked, acks)
+        if not (received.deliveries or asked.wait_ms or asked.leaves or acks):
+            # A deposed leader that does not know it yet would wrongly report an empty queue.
+            await self._view.local_partitions.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
         # Quotas delay the messages of a stream, whereas they reject a unary call.
         response.offers_stream = not (context.forwarded or self._dispatcher.quotas.active)
-        if statuses is not None:
+        if received.acked is not None:
             response.acked.SetInParent()
-            add_statuses(response.acked, statuses)
+            add_statuses(response.acked, received.acked)
         return response
 
     async def _wait_for_promotion(

@@ -37,7 +37,7 @@ from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.request_types import (
     DeliveryToken,
     ExtendRequest,
@@ -146,7 +146,7 @@ class SettleMethods:
         self,
         partition: GroupId,
         key: TopicPartition,
-        group: QueueGroupLeader,
+        group: GroupCalls,
         transaction: types_pb2.Transaction,
         tokens: Sequence[DeliveryToken],
         context: CallContext,

@@ -73,8 +73,8 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
         raise
     finally:
         pulling.cancel()
-        await asyncio.wait({pulling})
-        try:
+        try:  # a cancellation may arrive during either wait
+            await asyncio.wait({pulling})
             await worker.settled()
         finally:
             worker.give_way()

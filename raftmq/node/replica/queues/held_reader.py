@@ -11,6 +11,7 @@ from raftmq.core.partition.queues.held_records import HeldRecords, held_key
 from raftmq.errors import DataLoss, NotLeader
 from raftmq.node.io_interfaces import StateKind, Store
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.queues.record_cache import held_wall_ms
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.stored_state import QueuedState
@@ -55,6 +56,24 @@ class HeldReader:
         problem = f"the copy of the record at offset {offset} that a queue keeps outside the log cannot be read"
         self._replicas.rebuilder.found(replica, problem)
         raise DataLoss(problem)
+
+    async def first_since(self, first: int, end: Offset, wall_ms: int) -> Offset:
+        """Return the first offset in [`first`, `end`) whose record is held and was appended at or after `wall_ms`, or
+        else `end`. Times never fall with the offset, so a binary search finds it.
+        """
+        found, low, high = end, first, int(end)
+        while low < high:
+            middle = (low + high) // 2
+            offset = next(self._held.offsets.offsets(middle), high)
+            if offset >= high:
+                high = middle
+            elif (record := await self.get(Offset(offset))) is None:
+                continue  # it was freed meanwhile
+            elif held_wall_ms(record) >= wall_ms:
+                found, high = Offset(offset), middle
+            else:
+                low = offset + 1
+        return found
 
     def _following(self, first: int) -> list[int]:
         held, offsets, size = self._held.offsets, list[int](), 0

@@ -12,8 +12,8 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.partition_reader import led, until_serving
-from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.queue_leader import OnParked, QueueLeader
+from raftmq.node.replica.queues.driver import OnParked, QueueDriver
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.record_cache import CACHE_BYTES, RecordCache
 from raftmq.node.replica.queues.settings import SettingsContext
 
@@ -42,50 +42,51 @@ class LocalQueues:
         self._entropy = entropy
         self._settings_context = settings_context
         self._cache = RecordCache(cache_bytes)
-        self._leaders: dict[GroupId, QueueLeader] = {}
+        self._drivers: dict[GroupId, QueueDriver] = {}
         self.on_parked: OnParked = lambda *_: None
         """The callback for new dead letters. It must be set before the first call."""
 
     @property
-    def leaders(self) -> Mapping[GroupId, QueueLeader]:
+    def drivers(self) -> Mapping[GroupId, QueueDriver]:
         """The objects that serve the queue groups of the partitions that this node leads, or led a moment ago."""
-        return self._leaders
+        return self._drivers
 
-    async def group(self, partition: GroupId, record: QueueGroupRecord) -> QueueGroupLeader:
+    async def group(self, partition: GroupId, record: QueueGroupRecord) -> GroupCalls:
         """Return the object that serves a queue group's calls in a partition, waiting briefly if this node has only
         just been elected leader.
         """
         await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
-        return self.leader(partition).group(record)
+        return GroupCalls(self.driver(partition), record)
 
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
         """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
         the log, or 0 if this node does not serve the partition.
         """
         replica = self._partitions.replicas.led.get(partition)
-        return self.leader(partition).group(record).ready if replica is not None and replica.can_serve() else 0
+        return self.driver(partition).leader.group(record).ready if replica is not None and replica.can_serve() else 0
 
-    def leader(self, partition: GroupId) -> QueueLeader:
+    def driver(self, partition: GroupId) -> QueueDriver:
         """Return the object that serves a partition's queue groups in the current term, creating it if necessary.
         Raises NotLeader.
         """
         replica = led(self._partitions.replicas, partition)
-        leader = self._leaders.get(partition)
-        if leader is None or not leader.leads(replica):
-            if leader is not None:
-                leader.close()
-            leader = self._leaders[partition] = QueueLeader(
+        driver = self._drivers.get(partition)
+        if driver is None or not driver.leads(replica):
+            if driver is not None:
+                driver.close()
+            driver = self._drivers[partition] = QueueDriver(
                 replica, self._partitions, self.clock, self._cache, self._entropy,
-                partial(self._settings_context, partition), self.on_parked, self._leaders.pop,
+                partial(self._settings_context, partition), self.on_parked, self._drivers.pop,
             )  # fmt: skip
-        return leader
+        return driver
 
     def end_waits(self, partitions: Iterable[GroupId]) -> None:
         """End the receive calls that are waiting in these partitions. Call this when their topic has gained partitions,
         so that the callers poll all of them from then on."""
         for partition in partitions:
-            if (leader := self._leaders.get(partition)) is not None:
-                leader.end_waits()
+            if (driver := self._drivers.get(partition)) is not None:
+                for group in driver.leader.groups.values():
+                    group.end_waits()
 
     def expire(self) -> None:
         """Evict the cached records that have not been used for a while. Call this periodically."""

@@ -28,15 +28,14 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Drop, Hold, Overflowed
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.clock_checkpoints import tick_draft
 from raftmq.node.replica.leader.depth_limits import QueueGroupDepth, rooms
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.maintenance_schedule import Deadlines
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.queues.driver import QueueDriver
+from raftmq.node.replica.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.node.replica.queues.queue_leader import QueueLeader
 from raftmq.node.replica.queues.read_ahead import WAITING_MAX
 from raftmq.node.replica.queues.record_cache import pack_held
 from raftmq.node.replica.replica import Replica
@@ -48,7 +47,6 @@ ENQUEUE_STEP = 10_000
 """Number of records that are enqueued before it is decided again what a group drops."""
 HOLD_STEP = 64
 """Number of records that one entry copies out of the log before a trim. Each is written to the log again in full."""
-STEP_TIMEOUT_MS = 10_000
 HELD_BYTES_MAX = 64 * 1024 * 1024
 """Maximum size of the records that one partition keeps outside its log."""
 
@@ -81,8 +79,6 @@ class QueueMaintenance:
         self._replicas = replicas
         self._groups_of = groups_of
         self._deadlines = Deadlines()
-        self._ticking: set[GroupId] = set()
-        """Partitions with a tick in flight."""
         self._too_many_waiting: set[tuple[GroupId, int]] = set()
         """Groups for which the warning about too many waiting records was logged."""
         self._dropping: dict[tuple[GroupId, QueueId], Term] = {}
@@ -148,9 +144,9 @@ class QueueMaintenance:
             return 0
         if not (topic.groups or machine.queues):
             return None
-        leader, waits = self._queues.leader(partition), list[int]()
+        driver, waits = self._queues.driver(partition), list[int]()
         for record in topic.groups:
-            group = leader.group(record)
+            group = driver.leader.group(record)
             if not group.is_configured:
                 group.configure()
                 waits.append(0)
@@ -160,10 +156,10 @@ class QueueMaintenance:
         for queue in sorted(machine.queues.groups.keys() - wanted):
             waits.append(0)
             if queue < topic.known_below:
-                leader.remove_group(queue)
-        waits += self._enforce_backlog_limits(partition, topic.groups, extents, leader)
-        self._tick(partition, leader)
-        waits += [at - now for at, now in zip(machine.queues.due(), leader.stamp(), strict=True) if at is not None]
+                driver.leader.remove_group(queue)
+        waits += self._enforce_backlog_limits(partition, topic.groups, extents, driver)
+        driver.leader.fire_timers(Now(*driver.stamp()))
+        waits += [at - now for at, now in zip(machine.queues.due(), driver.stamp(), strict=True) if at is not None]
         return min(waits, default=None)
 
     def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
@@ -179,73 +175,44 @@ class QueueMaintenance:
                 "too many messages wait for others of their key", group=partition, queue=record.name, most=WAITING_MAX
             )
 
-    # -- time --------------------------------------------------------------------------------------------------------
-
-    def _tick(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose a timestamp entry in the log, which fires the queue's timers, if leases have expired or records are
-        due or expired.
-        """
-        replica, stamp = self._replicas.led.get(partition), leader.stamp()
-        if replica is None or partition in self._ticking or not leader.machine.queues.due().is_over(Now(*stamp)):
-            return
-
-        def applied(_answer: object) -> None:
-            self._ticking.discard(partition)
-            asyncio.get_running_loop().call_soon(self._tick_again, partition, leader)
-
-        try:
-            replica.propose_command(tick_draft(stamp), applied)
-        except RaftError:
-            return  # retry in the next run
-        self._ticking.add(partition)
-        self._replicas.touch(partition)
-
-    def _tick_again(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose another timestamp entry in the log if the last one left expired timers unhandled, as each entry
-        handles only a limited number. Timers that have become due since then wait for the next maintenance run.
-        """
-        machine = leader.machine
-        if machine.queues.due().is_over(Now(machine.log_tick, machine.wall_ms)):
-            self._tick(partition, leader)
-
     # -- overflow ----------------------------------------------------------------------------------------------------
 
     def _enforce_backlog_limits(
-        self, partition: GroupId, records: Sequence[QueueGroupRecord], extents: Extents, leader: QueueLeader
+        self, partition: GroupId, records: Sequence[QueueGroupRecord], extents: Extents, driver: QueueDriver
     ) -> list[int]:
         """Start dropping records from queue groups whose backlog exceeds their limit. Return the milliseconds until
         each group will exceed its limit without new records, if it ever will."""
-        end, wall_ms, waits = leader.next_offset, leader.stamp()[1], list[int]()
+        end, wall_ms, waits = driver.next_offset, driver.stamp()[1], list[int]()
         for record in records:
             key = partition, QueueId(record.id)
-            for room in rooms(leader.machine.queues, [record], drops=True):
+            for room in rooms(driver.machine.queues, [record], drops=True):
                 depth = room.depth(extents, end, 0, wall_ms)
                 if depth.beyond(room.limit):
                     waits.append(0)
-                    if self._dropping.get(key) != leader.term:
-                        self._dropping[key] = leader.term
-                        leader.spawn(self._drop(partition, record, extents, leader))
+                    if self._dropping.get(key) != driver.term:
+                        self._dropping[key] = driver.term
+                        driver.spawn(self._drop(partition, record, extents, driver))
                 elif depth.records and room.limit.max_age_ms:
                     waits.append(room.limit.max_age_ms - depth.age_ms)
         return waits
 
-    async def _drop(self, partition: GroupId, record: QueueGroupRecord, extents: Extents, leader: QueueLeader) -> None:
+    async def _drop(self, partition: GroupId, record: QueueGroupRecord, extents: Extents, driver: QueueDriver) -> None:
         """Drop the records that exceed the limit now. Records that arrive meanwhile are left to the next run.
 
         Only enqueued records can be dropped, and scheduled ones never are. To drop by priority or to sample, the group
         must first enqueue all of its records; otherwise only those that are over the limit or too old.
         """
-        end, queue = leader.next_offset, QueueId(record.id)
+        end, queue = driver.next_offset, QueueId(record.id)
         try:
-            while found := rooms(leader.machine.queues, [record], drops=True):
+            while found := rooms(driver.machine.queues, [record], drops=True):
                 room = found[0]
-                op = _drop_op(room, extents, end, leader.stamp()[1])
+                op = _drop_op(room, extents, end, driver.stamp()[1])
                 below = op.below if op is not None else end if room.chooses else 0
                 if room.state.frontier < below:
                     through = Offset(min(room.state.frontier + ENQUEUE_STEP, below) - 1)
-                    await leader.group(record).lookahead.through(through, STEP_TIMEOUT_MS)
+                    await GroupCalls(driver, record).enqueue_through(through, STEP_TIMEOUT_MS)
                     continue
-                answer = None if op is None else await leader.execute(op)
+                (answer,) = [None] if op is None else await driver.execute([op], STEP_TIMEOUT_MS)
                 if not isinstance(answer, Overflowed) or not answer.records:
                     return
                 self._replicas.maintenance.overflows.passed_over(
@@ -279,36 +246,36 @@ class QueueMaintenance:
 
     async def _hold(self, partition: GroupId, below: Offset) -> None:
         try:
-            leader = self._queues.leader(partition)
-            await self._enqueue_all(partition, leader, below)
-            while not leader.is_closed and (pinned := leader.machine.queues.pinned(below, HOLD_STEP)):
+            driver = self._queues.driver(partition)
+            await self._enqueue_all(partition, driver, below)
+            while not driver.is_closed and (pinned := driver.machine.queues.pinned(below, HOLD_STEP)):
                 async with asyncio.timeout(STEP_TIMEOUT_MS / 1000):
-                    ops = await self._hold_ops(partition, leader, pinned)
-                await leader.execute_all(ops, STEP_TIMEOUT_MS)
+                    ops = await self._hold_ops(partition, driver, pinned)
+                await driver.execute(ops, STEP_TIMEOUT_MS)
                 if len(ops) < len(pinned):
                     return
         except (RaftmqError, TimeoutError):
             return  # the trim will be tried again
 
-    async def _enqueue_all(self, partition: GroupId, leader: QueueLeader, below: Offset) -> None:
+    async def _enqueue_all(self, partition: GroupId, driver: QueueDriver, below: Offset) -> None:
         """Make every queue group read and track all records before an offset, because scheduled records also have to be
         copied to separate storage before that part of the log is deleted.
         """
-        topic, below = self._groups_of(partition), min(below, leader.next_offset)
+        topic, below = self._groups_of(partition), min(below, driver.next_offset)
         for record in () if topic is None else topic.groups:
-            group = leader.group(record)
+            group = GroupCalls(driver, record)
             if group.state is not None and group.state.frontier < below:
-                await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
+                await group.enqueue_through(Offset(below - 1), STEP_TIMEOUT_MS)
 
-    async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
+    async def _hold_ops(self, partition: GroupId, driver: QueueDriver, pinned: Sequence[Offset]) -> list[Hold]:
         """Return the queue operations that save separate copies of the given records for the partition's queue groups,
         up to the first record that cannot be read or for which there is no capacity. That record and all later ones
         stay in the log.
         """
         ops: list[Hold] = []
-        size = leader.machine.queues.held.bytes
+        size = driver.machine.queues.held.bytes
         for offset in pinned:
-            batch = await leader.records.attempt(offset)
+            batch = await driver.records.attempt(offset)
             if isinstance(batch, RaftmqError):
                 self._unreadable[partition] = offset
                 fields = {"offset": offset, "reason": batch.reason, "detail": batch.message}

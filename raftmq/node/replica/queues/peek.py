@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from heapq import merge
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
@@ -16,12 +15,9 @@ from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
 from raftmq.core.partition.queues.leases import Lease
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import Outcome, RaftmqError
+from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, DecodedBatch
-from raftmq.node.replica.queues.request_types import GroupDepth
 from raftmq.v1 import types_pb2
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 PEEK_BYTES = 1024 * 1024
 """Soft limit on the size of the records in one response."""
@@ -130,23 +126,15 @@ class RedriveCount:
 # -- peek --------------------------------------------------------------------------------------------------------------
 
 
-async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
-    """Return the queue group's record counts by state, after applying all earlier acknowledgements and all timers that
-    are due. Raises NotLeader or DeadlineExceeded."""
-    await group.leader.partitions.barrier(group.leader.partition, timeout_ms)
-    await group.sweeper.catch_up()
-    return group.depth()
-
-
-async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
+async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
     """List a queue group's records in one delivery state without leasing them. Also return the offset to continue from,
     or None if there are no more.
 
     A group enqueues records when a worker receives. If unseen records may be in this state, some are enqueued first,
     and the caller may have to continue even though it got none.
     """
-    leader, state = group.leader, group.state
-    end, most = leader.next_offset, request.messages
+    driver, state = group.driver, group.state
+    end, most = driver.next_offset, request.messages
     if state is None:
         return [], None
     if request.unrouted:
@@ -155,28 +143,28 @@ async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peek
         offsets = offsets_in(state, request.state, request.offset, most + 1)
     may_have_unknown = request.state in (RecordState.READY, RecordState.DELAYED)
     if may_have_unknown and state.frontier < end and len(offsets) <= most:
-        await group.lookahead.through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
+        await group.enqueue_through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
         state = group.state or state  # a seek replaces it
         offsets = offsets_in(state, request.state, request.offset, most + 1)
-    found = await _with_records(group, describe(state, request.state, offsets[:most], leader.stamp()))
+    found = await _with_records(group, describe(state, request.state, offsets[:most], driver.stamp()))
     if len(found) < len(offsets):
         return found, Offset(offsets[len(found)])
     return found, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
 
 
-def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
+def routed(group: GroupCalls, most: int) -> list[Peeked]:
     """Return up to `most` dead letters that have already been copied to the dead-letter topic, without their
     content.
     """
     state = group.state
     if state is None:
         return []
-    return describe(state, RecordState.PARKED, list(islice(state.parked.routed, most)), group.leader.stamp())
+    return describe(state, RecordState.PARKED, list(islice(state.parked.routed, most)), group.driver.stamp())
 
 
-async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[Peeked]:
+async def _with_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
     """Add the readable record contents to `peeked`, keeping the first record and as many more as fit in PEEK_BYTES."""
-    size, records = 0, group.leader.records
+    size, records = 0, group.driver.records
     batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):
         if not isinstance(batch, DecodedBatch) or message.offset >= batch.next_offset:
@@ -233,7 +221,7 @@ def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int
 # -- redrive -----------------------------------------------------------------------------------------------------------
 
 
-async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCount:
+async def redrive(group: GroupCalls, request: RedriveRequest) -> RedriveCount:
     """Make dead letters deliverable again, as many as the time limit allows."""
     loop, time_s = asyncio.get_running_loop(), request.timeout_ms / 1000
     ends, redriven = loop.time() + time_s, 0
@@ -246,7 +234,7 @@ async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCo
             break
         try:
             op = Redrive(group.queue, offsets)
-            (answer,) = await group.leader.execute_all([op], int((ends - loop.time()) * 1000))
+            (answer,) = await group.driver.execute([op], int((ends - loop.time()) * 1000))
         except RaftmqError as error:
             if first == 0 or error.outcome is not Outcome.NOT_APPLIED:
                 raise
@@ -259,7 +247,7 @@ async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCo
     return RedriveCount(matched, redriven, looping)
 
 
-async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
+async def _choose(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
     """Return the offsets of the first `most` dead letters to redrive, the number of matches, and how many of those have
     been redriven too often. The latter are never chosen: they stay at the front, and every repeated call would choose
     them again.
@@ -277,7 +265,7 @@ async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> t
     return chosen, matched, looping
 
 
-async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
+async def _parked(group: GroupCalls, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
     """Yield the matching dead letters in chunks, each with the queue group's current state."""
     first = 0
     while (state := group.state) is not None:
@@ -293,7 +281,7 @@ async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterato
 
 
 async def drop_parked(
-    group: QueueGroupLeader, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
+    group: GroupCalls, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
 ) -> tuple[int, int]:
     """Remove up to `most` dead letters from the queue group, and return the numbers matched and removed.
 
@@ -305,7 +293,7 @@ async def drop_parked(
     async for state, chosen in _parked(group, wanted):
         matched += len(chosen)
         if chosen := chosen[: most - removed]:
-            parked = describe(state, RecordState.PARKED, chosen, group.leader.stamp())
+            parked = describe(state, RecordState.PARKED, chosen, group.driver.stamp())
             ticks = [record.parked_tick for record in parked] if names_parkings else []
             op = Routed(group.queue, [Offset(offset) for offset in chosen], remove=True, parked_ticks=ticks)
             await group.execute(op, int((ends - loop.time()) * 1000))

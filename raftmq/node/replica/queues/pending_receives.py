@@ -5,56 +5,74 @@ Only the calls and their leases are kept, not the messages. All of this state en
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import chain
+from math import inf
+from typing import NamedTuple
 
-from raftmq.common.ids import LeaseId, QueueId
+from raftmq.common.ids import LeaseId, QueueId, Tick
 from raftmq.core.partition.queues.commands import GRANT_MAX, Granted
 from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.errors import RaftmqError
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
 """Number of the most recent calls per partition that can be retried."""
-EXPIRY_PAUSE_S = 1.0
-"""Minimum interval between two removals of calls that are too old to be retried."""
-REMEMBERED_S = 120.0
+EXPIRY_PAUSE_MS = 1_000
+"""Minimum interval between two passes that only remove calls that are too old to be retried."""
+REMEMBERED_MS = 120_000
 """How long after its last attempt a call can be retried. This is longer than any call takes."""
-NOTHING = Granted(LeaseId(0), 0, (), {})
+
+
+class Leased(NamedTuple):
+    """The lease of a receive call."""
+
+    granted: Granted
+    secret: bytes
+
+    def still_open(self, state: QueueGroup | None, log_tick: int) -> Leased:
+        """Return this without the records that were settled since, or leased to another worker."""
+        lease = None if state is None else state.leases.named(self.granted.lease, self.secret, log_tick)
+        held = set(lease.open_offsets() if lease else ())
+        return Leased(replace(self.granted, offsets=[at for at in self.granted.offsets if at in held]), self.secret)
+
+
+NOTHING = Leased(Granted(LeaseId(0), 0, (), {}), b"")
+Respond = Callable[[Leased | RaftmqError], None]
+"""Called once with the outcome of one attempt of a receive call."""
 
 
 @dataclass(eq=False, slots=True)
 class PendingReceive:
-    """A call that waits for messages."""
+    """A receive call, over all its attempts."""
 
     request: ReceiveRequest
-    answer: asyncio.Future[tuple[Granted, bytes]]
-    """The lease and its secret. Replaced when the client repeats the call."""
-    proposed: float
-    """When its lease was proposed, by the loop's clock."""
+    respond: Respond
+    """The callback of its latest attempt."""
     horizon: int
     """The partition's readable end offset when the call arrived."""
     wall_ms: int
     """Its arrival time on the partition's wall clock."""
-    arrived: float
-    """Its arrival time on the event loop's clock."""
+    arrived: Tick
+    proposed: Tick
+    """When its lease was proposed."""
     is_due: bool = False
     """Whether its wait has ended. It then gets the messages of a grant in flight, or none."""
-    is_abandoned: bool = False
-    """Whether the caller has gone. A lease that is still granted to it is released."""
+    outcome: Leased | RaftmqError | None = None
+    """None until the call has ended. It is NOTHING for a call that was abandoned."""
 
-    @property
-    def is_over(self) -> bool:
-        """Whether the call has failed or its lease has expired."""
-        if not self.answer.done():
-            return False
-        if self.answer.exception() is not None:
-            return True
-        granted, _ = self.answer.result()
-        ends = self.proposed + self.request.lease_ms / 1000
-        return bool(granted.offsets) and asyncio.get_running_loop().time() >= ends
+    def end(self, outcome: Leased | RaftmqError) -> None:
+        assert self.outcome is None, "a call ends once"
+        self.outcome = outcome
+        self.respond(outcome)
+
+    def is_over(self, now: Tick) -> bool:
+        """Return whether the call has failed or its lease has expired."""
+        if isinstance(self.outcome, Leased):
+            return bool(self.outcome.granted.offsets) and now >= self.proposed + self.request.lease_ms
+        return self.outcome is not None
 
 
 class PendingReceives:
@@ -79,6 +97,9 @@ class PendingReceives:
         for call in calls:
             self.append(call)
 
+    def __bool__(self) -> bool:
+        return bool(self._levels)
+
     def __len__(self) -> int:
         return sum(map(len, self._levels.values()))
 
@@ -98,6 +119,7 @@ class PendingReceives:
             self.append(call)
 
     def append(self, call: PendingReceive) -> None:
+        assert call.outcome is None, "only a call that has not ended can wait"
         priority = call.request.priority
         if priority not in self._levels:
             self._levels[priority], self._weights[priority] = OrderedDict(), 0
@@ -120,6 +142,7 @@ class PendingReceives:
             del self._levels[priority], self._weights[priority]
         self._due.pop(call, None)
         self.wanted -= call.request.messages
+        assert bool(self._levels) == (self.wanted > 0)
 
     def shares(self, ready: int) -> Callable[[ReceiveRequest], int]:
         """Return a function that computes how many of the `ready` messages a receive call gets, in proportion to its
@@ -152,85 +175,38 @@ class PendingReceives:
         return list(self._due)
 
 
-def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
-    """Return the original lease result `granted` for a retried receive call, without the records that are no longer
-    under that lease. Those records may have been acknowledged, rejected, or leased to another worker.
-    """
-    lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
-    held = set(lease.open_offsets() if lease else ())
-    return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])
-
-
 class ReceiveRetries:
     """Remembers the receive calls of one partition and term by queue group and attempt id, so that retries are
     idempotent."""
 
     def __init__(self) -> None:
-        self._calls: OrderedDict[tuple[QueueId, str], tuple[PendingReceive, float]] = OrderedDict()
+        self._calls: OrderedDict[tuple[QueueId, str], tuple[PendingReceive, Tick]] = OrderedDict()
         """Each call with the time of its last attempt, oldest first."""
-        self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._calls)
 
-    def add(self, queue: QueueId, attempt_id: str, pending: PendingReceive) -> None:
-        """Remember a call."""
-        loop = asyncio.get_running_loop()
-        self._calls[queue, attempt_id] = pending, loop.time()
-        self._timer = self._timer or loop.call_later(REMEMBERED_S, self._expire)
+    def add(self, queue: QueueId, call: PendingReceive, now: Tick) -> None:
+        """Remember a new attempt of `call`."""
+        self._calls[queue, call.request.attempt_id] = call, now
         if len(self._calls) > REMEMBERED_MAX:
             self._calls.popitem(last=False)
 
-    def repeat(self, queue: QueueId, attempt_id: str) -> PendingReceive | None:
-        """Return the earlier receive call with this attempt id, so that a retry can take it over. Return None if it is
-        unknown, has failed, or its lease has expired.
+    def take(self, queue: QueueId, attempt_id: str, now: Tick) -> PendingReceive | None:
+        """Remove and return the call with this attempt id. Return None if it is unknown or over."""
+        call, _ = self._calls.pop((queue, attempt_id), (None, 0))
+        return None if call is None or call.is_over(now) else call
 
-        If the call has completed, the retry gets the same result, or an empty one if the messages were released since.
-        Otherwise the previous caller gets an empty result.
-        """
-        pending, _ = self._calls.pop((queue, attempt_id), (None, 0.0))
-        if pending is None or pending.is_over:
-            return None
-        self.add(queue, attempt_id, pending)
-        previous, pending.answer = pending.answer, asyncio.get_running_loop().create_future()
-        pending.is_due = False
-        if pending.is_abandoned:
-            pending.answer.set_result((NOTHING, b""))
-        elif previous.done():
-            pending.answer.set_result(previous.result())
-        else:
-            previous.set_result((NOTHING, b""))
-        return pending
-
-    def forget(self, queue: QueueId, attempt_id: str, pending: PendingReceive) -> None:
+    def forget(self, queue: QueueId, call: PendingReceive) -> None:
         """Forget a failed call, so that a retry counts as a new call."""
-        known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
-        if known is pending:
-            del self._calls[queue, attempt_id]
+        key = queue, call.request.attempt_id
+        if self._calls.get(key, (None, 0))[0] is call:
+            del self._calls[key]
 
-    def forget_spent(self, queue: QueueId, attempt_id: str, state: QueueGroup | None, log_tick: int) -> None:
-        """Forget the receive call with this attempt id if it has ended and none of its messages are still leased, so
-        that a retry counts as a new call.
-        """
-        known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
-        if known is None or known.is_over:
-            return
-        if known.is_abandoned or (
-            known.answer.done() and not still_leased(state, *known.answer.result(), log_tick).offsets
-        ):
-            del self._calls[queue, attempt_id]
-
-    def close(self) -> None:
-        """Cancel the timer, because the leadership has ended."""
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _expire(self) -> None:
-        """Forget calls that were not repeated for REMEMBERED_S, and set the timer for the oldest of the others."""
-        loop, self._timer = asyncio.get_running_loop(), None
+    def expire(self, now: Tick) -> float:
+        """Forget the calls that were not repeated for REMEMBERED_MS, and return when to call this again."""
         while self._calls:
-            left_s = next(iter(self._calls.values()))[1] + REMEMBERED_S - loop.time()
-            if left_s > 0:
-                self._timer = loop.call_later(max(left_s, EXPIRY_PAUSE_S), self._expire)
-                return
+            if (ends := next(iter(self._calls.values()))[1] + REMEMBERED_MS) > now:
+                return max(ends, now + EXPIRY_PAUSE_MS)
             self._calls.popitem(last=False)
+        return inf

@@ -8,20 +8,17 @@ not find the records that it expects.
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING
+from functools import partial
 
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Enqueue, QueueAnswer
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.settings import DUE_RULES
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, PRIORITY_MAX
-from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError
-from raftmq.node.replica.partition_reader import complete_future
-from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, enqueue_op
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.errors import RaftmqError
+from raftmq.node.replica.queues.outputs import Ended, ReadRecords
+from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, DecodedBatch, enqueue_op
+from raftmq.node.replica.queues.views import GroupView
 
 AHEAD = 4_096
 """Number of ready records to keep beyond those that calls request."""
@@ -50,9 +47,12 @@ def has_room(state: QueueGroup) -> bool:
 class Lookahead:
     """Reads a partition's records ahead of demand and adds them to those that one queue group tracks for delivery,
     during one leader term.
+
+        idle ──on disk──> reading ──> in flight ──applied──> idle
+          └──────in memory──────────────^
     """
 
-    def __init__(self, group: QueueGroupLeader) -> None:
+    def __init__(self, group: GroupView) -> None:
         self.is_busy = False
         """Whether an enqueue is being read or is in flight."""
         self.arriving = 0
@@ -60,8 +60,7 @@ class Lookahead:
         self._group = group
         self._next = 0
         """The end offset of the enqueue in flight, or 0."""
-        self._waiting: list[asyncio.Future[None]] = []
-        """Futures that complete when the enqueue ends."""
+        self._waiting: list[Ended] = []
         self._former_delays: list[tuple[int, int]] = []
         """The end of the log at each change of the group's delay in this term, and the delay until then."""
 
@@ -82,7 +81,7 @@ class Lookahead:
         """
         group, state = self._group, self._group.state
         pending = [former for former in self._former_delays if state is None or former[0] > state.frontier]
-        self._former_delays = [*pending, (group.leader.machine.next_offset, group.record.settings.delay_ms)]
+        self._former_delays = [*pending, (group.partition.machine.next_offset, group.record.settings.delay_ms)]
 
     def delay_at(self, offset: int) -> int:
         """Return the queue group's delay in milliseconds for the record at `offset`."""
@@ -103,73 +102,57 @@ class Lookahead:
             self.begin(state, missing)
 
     def begin(self, state: QueueGroup, count: int) -> None:
-        """Start reading about `count` more records from the log into the queue group, unless there are none or earlier
-        ones are still being read or committed.
+        """Start enqueuing about `count` more records, unless there are none or an earlier enqueue is not over. Records
+        that are in memory are submitted at once, even if they are not committed yet (see ``driver``).
         """
-        leader = self._group.leader
-        if not self.is_busy and state.frontier < leader.next_offset:
-            self.is_busy = True
-            leader.spawn(self._enqueue(Offset(state.frontier), count))
-
-    async def _enqueue(self, first: Offset, count: int) -> None:
-        group = self._group
-        try:
-            op = await self.read(first, count)
-        except RaftmqError as error:
-            state = group.state
-            if state is not None and state.frontier != first:
-                self.end(None)
-                group.leader.wake()  # the log was trimmed meanwhile: other records come next now
-            else:
-                self.end(error)
-                group.fail_pending(error)
+        if self.is_busy:
             return
+        partition, first = self._group.partition, Offset(state.frontier)
+        end = Offset(first + min(count, ENQUEUE_MAX))
+        batches, stable_end = partition.recent_batches(first, end), min(end, partition.next_offset)
+        if batches and batches[-1].next_offset >= stable_end:
+            self.is_busy = True
+            self._was_read(first, batches)
+        elif first < stable_end:
+            self.is_busy = True
+            self._group.outputs.read(ReadRecords(first, stable_end, partial(self._was_read, first)))
 
-        def done(answer: QueueAnswer | RaftmqError) -> None:
-            self.end(answer if isinstance(answer, RaftmqError) else None)
-            group.fail_if_refused(answer)
+    def step(self, state: QueueGroup, below: int, ended: Ended) -> None:
+        """Enqueue the next records before the offset `below`, which must be stable and not enqueued yet. `ended` is
+        called after one entry.
+        """
+        self.begin(state, below - state.frontier)
+        assert self.is_busy, "there are unseen records"
+        self._waiting.append(ended)
 
-        scheduled = sum(1 for options in op.options if options.deliver_at_ms)
-        self.arriving, self._next = op.next - first - scheduled, op.next
-        group.leader.submit(op, done)
-
-    async def read(self, first: Offset, count: int) -> Enqueue:
-        """Read about `count` records from the offset `first` on, and return the op that would enqueue them."""
-        group, leader = self._group, self._group.leader
-        batches = await leader.records.batches(first, min(Offset(first + min(count, ENQUEUE_MAX)), leader.next_offset))
-        priority_max = PRIORITY_MAX if leader.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX
+    def op_of(self, first: Offset, batches: list[DecodedBatch]) -> Enqueue:
+        """Return the op that enqueues the records of `batches` from the offset `first` on."""
+        group = self._group
+        priority_max = PRIORITY_MAX if group.partition.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX
         return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at)
 
+    def _was_read(self, first: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
+        assert self.is_reading
+        group = self._group
+        if not isinstance(batches, RaftmqError):
+            op = self.op_of(first, batches)
+            assert first == op.first < op.next
+            scheduled = sum(1 for options in op.options if options.deliver_at_ms)
+            self.arriving, self._next = op.next - first - scheduled, op.next
+            group.outputs.submit(op, self._was_applied)
+        elif group.state is not None and group.state.frontier != first:
+            self.end(None)  # the log was trimmed meanwhile: other records come next now
+        else:
+            self.end(batches)
+            group.fail_pending(batches)
+
+    def _was_applied(self, answer: QueueAnswer | RaftmqError) -> None:
+        self.end(answer if isinstance(answer, RaftmqError) else None)
+        self._group.fail_if_refused(answer)
+
     def end(self, error: RaftmqError | None) -> None:
-        """Finish the current read-ahead of records into the queue group, because it has completed or the leadership has
-        ended. Wake the callers that wait for it, with `error` if there is one.
-        """
+        """Become idle, and notify those who wait for the enqueue."""
         self.is_busy, self.arriving, self._next = False, 0, 0
         waiting, self._waiting = self._waiting, []
         for ended in waiting:
-            complete_future(ended, error and error.copy())
-
-    async def step(self, below: int) -> None:
-        """Add the next records below offset `below` to those that the queue group tracks for delivery, and wait for
-        that one log entry to commit. The records must be visible to consumers and not added yet.
-        """
-        group, state = self._group, self._group.state
-        if state is None:
-            await group.leader.execute(group.configure_op())
-            return
-        self.begin(state, below - state.frontier)
-        assert self.is_busy, "there are unseen records"
-        self._waiting.append(ended := asyncio.get_running_loop().create_future())
-        await ended
-
-    async def through(self, offset: Offset, timeout_ms: int) -> None:
-        """Wait until the queue group tracks the record at `offset` for delivery. The record must be visible to
-        consumers. Raises DeadlineExceeded.
-        """
-        try:
-            async with asyncio.timeout(timeout_ms / 1000):
-                while (state := self._group.state) is None or state.frontier <= offset:
-                    await self.step(offset + 1)
-        except TimeoutError:
-            detail = "the queue group did not enqueue the record in time"
-            raise DeadlineExceeded(detail, outcome=Outcome.NOT_APPLIED) from None
+            ended(error and error.copy())

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
-from typing import overload
+from typing import NamedTuple, overload
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset, QueueId, WallMs
@@ -110,6 +110,15 @@ class DecodedBatch:
         return self.size + RECORD_BYTES * max(1, self.count)
 
 
+class Ages(NamedTuple):
+    """What a read has found out about the append times of a partition's records from some offset on."""
+
+    oldest_ms: int
+    """When the first was appended."""
+    old_below: Offset
+    """The offset before which they were appended by the time in question, or 0 if none was."""
+
+
 class RecordCache:
     """An LRU cache of decoded batches for all partitions that this node leads, limited to `size_max` bytes. A single
     batch may be larger."""
@@ -134,6 +143,9 @@ class RecordCache:
         long_ago = asyncio.get_running_loop().time() - IDLE_S
         while self._used and next(iter(self._used.values()))[1] < long_ago:
             self._drop_oldest()
+
+    def forget(self, records: Records, base: Offset) -> None:
+        self.size -= self._used.pop((records, base))[0]
 
     def _drop_oldest(self) -> None:
         (records, base), (size, _) = self._used.popitem(last=False)
@@ -226,6 +238,16 @@ class Records:
             )
         return found
 
+    def decode(self, rows: Iterable[BatchRow]) -> list[DecodedBatch]:
+        """Decode and cache as many of `rows` as fit in memory."""
+        found: list[DecodedBatch] = []
+        size = 0
+        for row in rows:
+            found.append(self._keep(row, types_pb2.BatchHeader.FromString(row.header)))
+            if (size := size + found[-1].memory) >= BATCHES_BYTES:
+                break
+        return found
+
     def known(self, offset: Offset) -> DecodedBatch | None:
         """Return the batch that contains `offset`, if it is in memory."""
         at = bisect_right(self._bases, offset) - 1
@@ -243,6 +265,12 @@ class Records:
         self._bytes -= gone.size
         self._count -= 0 if gone.is_hidden else gone.count
         del self._bases[bisect_right(self._bases, base) - 1]
+
+    def clear(self) -> None:
+        """Forget all batches."""
+        for base in self._bases:
+            self._cache.forget(self, base)
+        self._batches, self._bases, self._bytes, self._count = {}, [], 0, 0
 
     def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
         """Decode a batch, if it is not in memory yet."""

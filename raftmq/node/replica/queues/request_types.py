@@ -1,4 +1,4 @@
-"""The request and result types of ``QueueGroupLeader``."""
+"""The request and result types of ``GroupCalls``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId, ProducerId, QueueId
-from raftmq.core.partition.queues.commands import Settle
+from raftmq.core.partition.queues.commands import Settle, Status
 from raftmq.core.partition.queues.commands import SettleKind as SettleKind
 from raftmq.core.partition.queues.delivery_state import GroupCounts
 from raftmq.node.replica.leader.append import AppendRequest
@@ -89,6 +89,8 @@ class Received:
     deliveries: list[Delivery]
     ready: int = 0
     """The number of remaining messages, including those that are not enqueued yet."""
+    acked: list[Status] | None = None
+    """The status of each message that the call acknowledged, if it brought any."""
 
 
 # -- settle ------------------------------------------------------------------------------------------------------------

@@ -16,13 +16,12 @@ from math import inf
 from raftmq.core.partition.queues.leases import Leases
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 
-GONE_AFTER_S = 5.0
+GONE_AFTER_MS = 5_000
 """A worker loses its place after this long without a call. The active worker must also be without a lease."""
 
 
 class WorkerLine:
-    """The workers of a single-active-worker queue group in order of arrival. The first is active. Times are seconds on
-    the event loop's clock."""
+    """The workers of a single-active-worker queue group in order of arrival. The first is active. Times are ticks."""
 
     def __init__(self, leases: Leases) -> None:
         granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
@@ -46,7 +45,7 @@ class WorkerLine:
         busy = dict.fromkeys(calling, inf)
         if (active := self.active) is not None and active in leases.holders:
             busy[active] = inf
-        kept = {worker: min(at, now + GONE_AFTER_S) for worker, at in self._gone_at.items() if at > now}
+        kept = {worker: min(at, now + GONE_AFTER_MS) for worker, at in self._gone_at.items() if at > now}
         self._gone_at = kept | busy
 
     def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:

@@ -5,9 +5,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
@@ -16,17 +15,14 @@ from raftmq.core.partition.queues.commands import (
     CopiedDeadLetter,
     DeliveryOptions,
     Enqueue,
-    QueueAnswer,
     Reopened,
     Seek,
 )
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, members, page_mask
-from raftmq.errors import NotReady, OffsetOutOfRange, RaftmqError, UnknownQueueGroup
+from raftmq.errors import NotReady, OffsetOutOfRange, UnknownQueueGroup
+from raftmq.node.replica.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
 from raftmq.node.replica.queues.state_export import dead_letter_at, unfinished_in
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 TOKEN_BYTES = 16
 
@@ -68,21 +64,11 @@ class Remainder(NamedTuple):
     dead_letters: int
 
 
-class ImportFence:
-    """The newest fencing token of one queue group, during one leader term."""
-
-    def __init__(self) -> None:
-        self.token = b""
-        self.last_write: asyncio.Future[QueueAnswer | RaftmqError] | None = None
-        """Completes when the newest op has a result, even if its caller has gone. Ops are applied in order."""
-
-
-async def begin(group: QueueGroupLeader) -> bytes:
+async def begin(group: GroupCalls) -> bytes:
     """Return a new fencing token, once no write with an earlier one can take effect any more."""
-    fence = group.import_fence
-    token = fence.token = group.leader.entropy(TOKEN_BYTES)
-    if fence.last_write is not None and not fence.last_write.done():
-        await asyncio.shield(fence.last_write)
+    token = group.leader.import_token = group.driver.entropy(TOKEN_BYTES)
+    if group.leader.outputs.has_ops:
+        await group.driver.execute([None], STEP_TIMEOUT_MS)  # ops are applied in order
     return token
 
 
@@ -92,7 +78,7 @@ class Importer:
     Its methods raise Superseded, and leave the time limit to the caller.
     """
 
-    def __init__(self, group: QueueGroupLeader, token: bytes, admit: Callable[[], None]) -> None:
+    def __init__(self, group: GroupCalls, token: bytes, admit: Callable[[], None]) -> None:
         self._group = group
         self._token = token
         self._admit = admit
@@ -101,7 +87,7 @@ class Importer:
     def state(self) -> QueueGroup:
         """The group's applied state, if this write may still change it."""
         self._admit()
-        if not self._token or self._token != self._group.import_fence.token:
+        if not self._token or self._token != self._group.leader.import_token:
             raise Superseded
         if (state := self._group.state) is None:
             raise UnknownQueueGroup("the group was deleted", field="group")
@@ -109,13 +95,13 @@ class Importer:
 
     async def restart(self, offset: int) -> None:
         """Restart the group at `offset`, unless that would discard messages that it holds outside the log."""
-        machine = self._group.leader.machine
+        machine = self._group.driver.machine
         if self.state.floor >= machine.whole_from:
             await self._execute(Seek(self._group.queue, Offset(max(offset, machine.whole_from))))
 
     async def write(self, source: SourceRange) -> Remainder:
         """Apply the part of `source` whose records are copied. Nothing is logged if it is applied already."""
-        queue, page, end = self._group.queue, source.page, self._group.leader.next_offset
+        queue, page, end = self._group.queue, source.page, self._group.driver.next_offset
         run_end = next(members(page, source.unfinished), source.next)
         await self._finish_run(source.finished_from, min(run_end, end))
         parked = source.parked
@@ -138,14 +124,11 @@ class Importer:
     async def _execute(self, op: Align | Seek) -> None:
         """Submit `op` in the same step that checks the promotion and the fencing token, and wait for its result."""
         _ = self.state
-        result = self._group.import_fence.last_write = asyncio.get_running_loop().create_future()
-        self._group.leader.submit(op, result.set_result)
-        if isinstance(answer := await asyncio.shield(result), RaftmqError):
-            raise answer
+        await self._group.driver.execute([op], STEP_TIMEOUT_MS)
 
     async def _enqueue_below(self, offset: int) -> None:
-        while self.state.frontier < offset:
-            await self._group.lookahead.step(offset)
+        while (state := self.state).frontier < offset:
+            await self._group.enqueue_step(state, offset)
 
     async def _finish_run(self, first: int, after: int) -> None:
         """Finish all offsets in [`first`, `after`). Records that are not enqueued yet are skipped without a read."""
@@ -165,13 +148,15 @@ class Importer:
         """
         found: list[Reopened] = []
         gaps, after = 0, (page + 1) << SHIFT
-        closed &= page_mask(page, max(self.state.start, self._group.leader.machine.whole_from), after)
+        closed &= page_mask(page, max(self.state.start, self._group.driver.machine.whole_from), after)
         while closed:
-            first = next(members(page, closed))
+            first = Offset(next(members(page, closed)))
+            end = min((page << SHIFT) + closed.bit_length(), self._group.driver.next_offset)
             try:
-                op = await self._group.lookahead.read(Offset(first), (page << SHIFT) + closed.bit_length() - first)
+                batches = await self._group.driver.records.batches(first, Offset(end))
             except OffsetOutOfRange:
                 raise NotReady("the log was trimmed while the queue group was being copied: try again") from None
+            op = self._group.leader.lookahead.op_of(first, batches)
             hidden, options = set(op.hidden), {one.offset: one for one in op.options}
             for offset in members(page, closed & page_mask(page, first, op.next)):
                 if op.is_gap or offset in hidden:

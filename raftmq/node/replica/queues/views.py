@@ -1,0 +1,70 @@
+"""What the parts of the queue leader may use of their partition and their group. Nothing here waits."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raftmq.common.ids import GroupId, Offset, QueueId, Term, Tick
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.commands import QueueAnswer
+from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.errors import RaftmqError
+from raftmq.node.replica.log import Extents
+from raftmq.node.replica.queues.outputs import Outputs
+from raftmq.node.replica.queues.record_cache import DecodedBatch
+from raftmq.node.replica.queues.settings import SettingsContext
+
+
+class PartitionView(Protocol):
+    """A partition during one term in which this node leads it."""
+
+    id: GroupId
+    term: Term
+    machine: PartitionMachine
+
+    @property
+    def extents(self) -> Extents: ...
+
+    @property
+    def next_offset(self) -> Offset:
+        """The last stable offset. Later records are uncommitted, or may belong to a transaction that can abort."""
+
+    @property
+    def mean_record_bytes(self) -> int: ...
+
+    def tick(self) -> Tick: ...
+
+    def stamp(self) -> tuple[int, int]:
+        """Return the log tick and the wall-clock time that an entry proposed now would get."""
+
+    def settings_context(self) -> SettingsContext: ...
+
+    def entropy(self, count: int, /) -> bytes: ...
+
+    def recent_batches(self, first: Offset, end: Offset) -> list[DecodedBatch]:
+        """Return consecutive batches from the offset `first` to at most about `end`, as far as they are in memory and
+        no transaction can affect them. They may be uncommitted.
+        """
+
+    def parked(self, queue: QueueId) -> None:
+        """Report that a group has dead letters for its dead-letter topic or exchange."""
+
+    def overflowed(self, name: str, records: int) -> None:
+        """Report that a group has dropped records to stay within its limit."""
+
+
+class GroupView(Protocol):
+    """A queue group in such a partition."""
+
+    partition: PartitionView
+    outputs: Outputs
+    queue: QueueId
+    record: QueueGroupRecord
+
+    @property
+    def state(self) -> QueueGroup | None: ...
+
+    def fail_pending(self, error: RaftmqError) -> None: ...
+
+    def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None: ...
