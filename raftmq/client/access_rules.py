@@ -8,7 +8,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from raftmq.client._net.protobuf_conversion import checked
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common import rpc_methods
 from raftmq.common.auth import roles
 from raftmq.common.auth.acl_rules import (
     Operation,
@@ -22,6 +23,7 @@ from raftmq.common.auth.acl_rules import (
 )
 from raftmq.common.auth.roles import Role
 from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN, Verifier, make_verifiers
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2
 
@@ -96,7 +98,7 @@ class RuleAdmin(ClientPart):
 
         Raises InvalidArgument, naming the field, and PreconditionFailed if there are too many rules.
         """
-        return await self._change(lambda node: node.access.AddRules, rules_pb2.AddRulesRequest, rules, timeout_ms)
+        return await self._change(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest, rules, timeout_ms)
 
     async def remove_rules(
         self, rules: Iterable[AccessRule], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -105,22 +107,22 @@ class RuleAdmin(ClientPart):
 
         Returns what remains of those rules. Long polls and streams that are no longer allowed are ended.
         """
-        return await self._change(lambda node: node.access.RemoveRules, rules_pb2.RemoveRulesRequest, rules, timeout_ms)
+        return await self._change(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest, rules, timeout_ms)
 
     async def _change(
-        self, select: Select[Any, Any], make: Callable[..., Any], rules: Iterable[AccessRule], timeout_ms: int
+        self, method: AnyMethod, make: Callable[..., Any], rules: Iterable[AccessRule], timeout_ms: int
     ) -> tuple[AccessRule, ...]:
         wanted = [rule_to_proto(to_rule(rule)) for rule in rules]
         found: list[AccessRule] = []
         for start in range(0, len(wanted) or 1, REQUEST_MAX):
             request = make(rules=wanted[start : start + REQUEST_MAX])
-            found += _from_proto((await self._write(select, request, timeout_ms)).rules)
+            found += _from_proto((await self._write(method, request, timeout_ms)).rules)
         return tuple(found)
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
         """Return all rules, or those that apply to `user`. Every user may list their own."""
         request = checked(rules_pb2.ListRulesRequest)(user=user, include_bindings=True)
-        response = await self._read(lambda node: node.access.ListRules, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_RULES, request, timeout_ms)
         return AccessRules(_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
 
     async def grant_role(
@@ -214,12 +216,12 @@ class Users(ClientPart):
         request = checked(access_pb2.SetUserRequest)(name=name, replace=replace)
         for verifier in verifiers:
             request.verifiers.add(**asdict(verifier))
-        await self._write(lambda node: node.access.SetUser, request, timeout_ms)
+        await self._write(rpc_methods.SET_USER, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a user, and invalidate the user's sessions and access keys. Raises NotFound."""
         request = checked(access_pb2.DeleteUserRequest)(name=name)
-        await self._write(lambda node: node.access.DeleteUser, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_USER, request, timeout_ms)
 
     async def add_key(self, user: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessKey:
         """Create an access key for `user`, who needs no password. The secret is returned only this once.
@@ -227,26 +229,26 @@ class Users(ClientPart):
         Raises PreconditionFailed if the user already has ten keys, or the nodes have no seed.
         """
         request = checked(access_pb2.CreateAccessKeyRequest)(user=user)
-        response = await self._write(lambda node: node.access.CreateAccessKey, request, timeout_ms)
+        response = await self._write(rpc_methods.CREATE_ACCESS_KEY, request, timeout_ms)
         return _key(response.key, response.secret)
 
     async def withdraw_key(self, key_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Revoke an access key, with a short delay on lagging nodes. Raises NotFound."""
         request = checked(access_pb2.DeleteAccessKeyRequest)(key_id=key_id)
-        await self._write(lambda node: node.access.DeleteAccessKey, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_ACCESS_KEY, request, timeout_ms)
 
     async def list_keys(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[AccessKey, ...]:
         """Return the access keys of `user`, or of all users, without secrets. Every user may list their own."""
         request = checked(access_pb2.ListAccessKeysRequest)(user=user)
-        response = await self._read(lambda node: node.access.ListAccessKeys, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_ACCESS_KEYS, request, timeout_ms)
         return tuple(map(_key, response.keys))
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[str, ...]:
         """Return the sorted names of all users who have a password or an access key."""
-        response = await self._read(lambda node: node.access.ListUsers, access_pb2.ListUsersRequest(), timeout_ms)
+        response = await self._read(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest(), timeout_ms)
         return tuple(user.name for user in response.users)
 
     async def who_am_i(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> str:
         """Return the user name or certificate name that this client is authenticated as, or "" if it is anonymous."""
-        response = await self._read(lambda node: node.access.WhoAmI, access_pb2.WhoAmIRequest(), timeout_ms)
+        response = await self._read(rpc_methods.WHO_AM_I, access_pb2.WhoAmIRequest(), timeout_ms)
         return response.user

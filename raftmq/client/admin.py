@@ -15,7 +15,7 @@ from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
 from raftmq.client.virtual_hosts import VirtualHostAdmin
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.settings_schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
 from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
@@ -145,7 +145,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         topic = NewTopic(name, partitions, replication_factor, chosen, queue_groups or {})
         request = _creation(topic, validate_only, timeout_ms)
         try:
-            response = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)
+            response = await self._write(rpc_methods.CREATE_TOPIC, request, timeout_ms)
         except AlreadyExists:
             if not exist_ok:
                 raise
@@ -185,7 +185,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         results: list[admin_pb2.CreateTopicResult] = []
         for first in range(0, len(requests), TOPICS_AT_ONCE):
             some = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
-            results += (await self._write(lambda node: node.admin.CreateTopics, some, timeout_ms)).results
+            results += (await self._write(rpc_methods.CREATE_TOPICS, some, timeout_ms)).results
         await self._router.refresh_quietly()
         found: list[TopicDescription] = []
         for topic, result in zip(wanted, results, strict=True):
@@ -259,7 +259,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         )
         changes = {setting.name: parameters[setting.name] for setting in TOPIC_SETTINGS}
         TOPIC_SETTINGS.write({name: value for name, value in changes.items() if value is not None}, request)
-        response = await self._write(lambda node: node.admin.AlterTopic, request, timeout_ms)
+        response = await self._write(rpc_methods.ALTER_TOPIC, request, timeout_ms)
         if not validate_only:
             await self._router.refresh_quietly()
         return protobuf_conversion.topic(response.topic)
@@ -267,7 +267,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
         request = checked(admin_pb2.DeleteTopicRequest)(name=name)
-        response = await self._write(lambda node: node.admin.DeleteTopic, request, timeout_ms)
+        response = await self._write(rpc_methods.DELETE_TOPIC, request, timeout_ms)
         if not self._router.metadata.learn(name, None, response.metadata_version):
             await self._router.refresh_quietly()
 
@@ -288,14 +288,14 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             request = checked(admin_pb2.DeleteRecordsRequest)(topic=topic, partition=partition, before_offset=offset)
             request.timeout.CopyFrom(to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)))
             response = await self._router.to_any(
-                lambda node: node.admin.DeleteRecords, request, timeout_ms=timeout_ms, judge=may_retry_read
+                rpc_methods.DELETE_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_read
             )
             starts[partition] = response.log_start_offset
         return starts
 
     async def list_topics(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[TopicDescription, ...]:
         """Return all topics, sorted by name."""
-        response = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
+        response = await self._read(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest(), timeout_ms)
         return tuple(protobuf_conversion.topic(t) for t in sorted(response.topics, key=lambda t: t.name))
 
     async def describe_topic(
@@ -306,7 +306,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         With `touch`, the call counts as reading the topic, which restarts its `unused_ms` timer.
         """
         request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
-        response = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
+        response = await self._read(rpc_methods.DESCRIBE_TOPIC, request, timeout_ms)
         return protobuf_conversion.topic(response.topic)
 
     async def describe_producers(
@@ -332,7 +332,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         )
         while limit is None or len(found) < limit:
             request.page_size = PAGE if limit is None else min(PAGE, limit - len(found))
-            response = await self._read(lambda node: node.broker.DescribeProducers, request, timeout_ms)
+            response = await self._read(rpc_methods.DESCRIBE_PRODUCERS, request, timeout_ms)
             found += [
                 protobuf_conversion.producer(partition.partition, info)
                 for partition in response.partitions
@@ -371,16 +371,16 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             fetch_bytes_per_s=fetch_bytes_per_s,
             requests_per_s=requests_per_s,
         )
-        await self._write(lambda node: node.admin.SetQuota, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
+        await self._write(rpc_methods.SET_QUOTA, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
 
     async def delete_quota(self, client_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a client's quota, so that the default quota ("") applies, if there is one. Raises NotFound."""
         request = checked(admin_pb2.DeleteQuotaRequest)(client_id=client_id)
-        await self._write(lambda node: node.admin.DeleteQuota, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_QUOTA, request, timeout_ms)
 
     async def list_quotas(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[QuotaDescription, ...]:
         """Return all quotas, sorted by client id. The default quota, if there is one, comes first."""
-        response = await self._read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest(), timeout_ms)
+        response = await self._read(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest(), timeout_ms)
         return tuple(
             QuotaDescription(quota.client_id, quota.produce_bytes_per_s, quota.fetch_bytes_per_s, quota.requests_per_s)
             for quota in response.quotas

@@ -12,7 +12,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.callback_executor import call
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.protobuf_conversion import checked
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache, Request
 from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.client.types import (
     ClusterDescription,
@@ -22,9 +22,11 @@ from raftmq.client.types import (
     ReplicaDescription,
     ServerDescription,
 )
+from raftmq.common import rpc_methods
 from raftmq.common.health.merge_reports import Survey as Survey
 from raftmq.common.health.merge_reports import joined as joined
 from raftmq.common.health.merge_reports import newest
+from raftmq.common.rpc import Method
 from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
@@ -57,8 +59,8 @@ class _SurveyCollector:
         """
         describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(
-            channel.call(channel.cluster.DescribeCluster, describe(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
-            channel.call(channel.cluster.ListReplicas, list_replicas(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
+            channel.call(rpc_methods.DESCRIBE_CLUSTER, describe(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
+            channel.call(rpc_methods.LIST_REPLICAS, list_replicas(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
             return_exceptions=True,
         )
         if isinstance(described, RaftmqError):
@@ -171,7 +173,7 @@ class Cluster(ClientPart):
     async def describe(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> ClusterDescription:
         """Return the nodes and topics as the first responding node knows them. Use `survey` to query all nodes."""
         request = cluster_pb2.DescribeClusterRequest()
-        response = await self._read(lambda node: node.cluster.DescribeCluster, request, timeout_ms)
+        response = await self._read(rpc_methods.DESCRIBE_CLUSTER, request, timeout_ms)
         return protobuf_conversion.cluster(response)
 
     async def nodes(self) -> tuple[NodeDescription, ...]:
@@ -183,7 +185,7 @@ class Cluster(ClientPart):
         """Return a node's description of itself. Only that node is asked, without retries. Raises UnknownNode."""
         channel = await self._channel(node_id)
         response = await channel.call(
-            channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=timeout_ms
+            rpc_methods.GET_SERVER_INFO, broker_pb2.GetServerInfoRequest(), timeout_ms=timeout_ms
         )
         return protobuf_conversion.server(response)
 
@@ -197,7 +199,7 @@ class Cluster(ClientPart):
         """
         channel = await self._channel(node_id)
         request = checked(cluster_pb2.ListReplicasRequest)(topics=topics, at_log_index=at_log_index)
-        response = await channel.call(channel.cluster.ListReplicas, request, timeout_ms=timeout_ms)
+        response = await channel.call(rpc_methods.LIST_REPLICAS, request, timeout_ms=timeout_ms)
         return tuple(protobuf_conversion.replica(replica) for replica in response.replicas)
 
     async def transfer_leader(
@@ -208,7 +210,7 @@ class Cluster(ClientPart):
         If `to_node` is None, the current leader chooses. An empty `topic` transfers the controller's leadership.
         """
         request = checked(cluster_pb2.TransferLeaderRequest)(topic=topic, partition=partition, to_node_id=to_node or 0)
-        await self._write(lambda node: node.cluster.TransferLeader, request, timeout_ms)
+        await self._write(rpc_methods.TRANSFER_LEADER, request, timeout_ms)
         await self._router.refresh_quietly()
 
     async def raise_version(
@@ -223,7 +225,7 @@ class Cluster(ClientPart):
         Raises ClusterTooOld if a node does not support `version`.
         """
         request = checked(cluster_pb2.RaiseClusterVersionRequest)(version=version, validate_only=validate_only)
-        response = await self._write(lambda node: node.cluster.RaiseClusterVersion, request, timeout_ms)
+        response = await self._write(rpc_methods.RAISE_CLUSTER_VERSION, request, timeout_ms)
         return protobuf_conversion.cluster_version(response.version)
 
     async def _channel(self, node_id: int) -> NodeChannel:
@@ -249,7 +251,7 @@ class Cluster(ClientPart):
         request = checked(cluster_pb2.AddNodeRequest)(
             node_id=node_id, peer_host=peer_host, peer_port=peer_port, validate_only=validate_only
         )
-        return await self._begin(lambda node: node.cluster.AddNode, request, timeout_ms)
+        return await self._begin(rpc_methods.ADD_NODE, request, timeout_ms)
 
     async def drain_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -259,14 +261,14 @@ class Cluster(ClientPart):
         Raises UnknownNode, AlreadyExists if the node is already drained, PreconditionFailed and NotEnoughReplicas.
         """
         request = checked(cluster_pb2.DrainNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(lambda node: node.cluster.DrainNode, request, timeout_ms)
+        return await self._begin(rpc_methods.DRAIN_NODE, request, timeout_ms)
 
     async def remove_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
         """Remove a drained node from the cluster permanently. Raises UnknownNode and PreconditionFailed."""
         request = checked(cluster_pb2.RemoveNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(lambda node: node.cluster.RemoveNode, request, timeout_ms)
+        return await self._begin(rpc_methods.REMOVE_NODE, request, timeout_ms)
 
     async def move_replica(
         self,
@@ -285,7 +287,7 @@ class Cluster(ClientPart):
         request = checked(cluster_pb2.MoveReplicaRequest)(
             topic=topic, partition=partition, from_node_id=from_node, to_node_id=to_node, validate_only=validate_only
         )
-        return await self._begin(lambda node: node.cluster.MoveReplica, request, timeout_ms)
+        return await self._begin(rpc_methods.MOVE_REPLICA, request, timeout_ms)
 
     async def repair_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -295,7 +297,7 @@ class Cluster(ClientPart):
         Raises UnknownNode, PreconditionFailed and NotEnoughReplicas.
         """
         request = checked(cluster_pb2.RepairNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(lambda node: node.cluster.RepairNode, request, timeout_ms)
+        return await self._begin(rpc_methods.REPAIR_NODE, request, timeout_ms)
 
     async def balance(
         self, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -306,20 +308,20 @@ class Cluster(ClientPart):
         another balance is in progress.
         """
         request = cluster_pb2.BalanceRequest(validate_only=validate_only)
-        return await self._begin(lambda node: node.cluster.Balance, request, timeout_ms)
+        return await self._begin(rpc_methods.BALANCE, request, timeout_ms)
 
     async def operations(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[OperationDescription, ...]:
         """Return the running and recently finished cluster operations, such as drains and replica moves, oldest
         first.
         """
         request = cluster_pb2.ListOperationsRequest()
-        response = await self._read(lambda node: node.cluster.ListOperations, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_OPERATIONS, request, timeout_ms)
         return tuple(protobuf_conversion.operation(operation) for operation in response.operations)
 
     async def operation(self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> OperationDescription:
         """Return the state of a cluster operation, such as a node drain or a replica move. Raises UnknownOperation."""
         request = checked(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
-        response = await self._read(lambda node: node.cluster.GetOperation, request, timeout_ms)
+        response = await self._read(rpc_methods.GET_OPERATION, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
     async def cancel_operation(
@@ -331,7 +333,7 @@ class Cluster(ClientPart):
         Raises UnknownOperation, and PreconditionFailed if the operation has already finished.
         """
         request = checked(cluster_pb2.CancelOperationRequest)(operation_id=operation_id)
-        response = await self._write(lambda node: node.cluster.CancelOperation, request, timeout_ms)
+        response = await self._write(rpc_methods.CANCEL_OPERATION, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
     async def wait(
@@ -378,7 +380,7 @@ class Cluster(ClientPart):
         is alive, or if the plan is out of date.
         """
         response = await self._router.to_any(
-            lambda node: node.cluster.Recover,
+            rpc_methods.RECOVER,
             checked(cluster_pb2.RecoverRequest)(plan_id=plan_id),
             timeout_ms=timeout_ms,
             judge=may_retry_write if plan_id else may_retry_read,
@@ -390,7 +392,7 @@ class Cluster(ClientPart):
             response.done,
         )
 
-    async def _begin(self, method: Callable[[NodeChannel], Any], request: Any, timeout_ms: int) -> OperationDescription:
+    async def _begin(self, method: Method[Request, Any], request: Request, timeout_ms: int) -> OperationDescription:
         response = await self._write(method, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
@@ -429,9 +431,7 @@ class Backups(ClientPart):
     async def log_end(self, group_id: int) -> int:
         """Return an index in a Raft group's log that is at or after every entry acknowledged before this call."""
         request = backup_pb2.GetLogEndRequest(group_id=group_id)
-        response: backup_pb2.GetLogEndResponse = await self._read(
-            lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS
-        )
+        response: backup_pb2.GetLogEndResponse = await self._read(rpc_methods.GET_LOG_END, request, TIMEOUT_MS)
         return response.last_index
 
     async def read_log(self, group_id: int, first: int, last: int, max_bytes: int = 0) -> tuple[bytes, int]:
@@ -441,7 +441,7 @@ class Backups(ClientPart):
         """
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
         response: backup_pb2.ReadLogResponse = await self._router.to_any(
-            lambda node: node.backup.ReadLog, request, timeout_ms=TIMEOUT_MS, judge=_another_may
+            rpc_methods.READ_LOG, request, timeout_ms=TIMEOUT_MS, judge=_another_may
         )
         return response.part, response.start_index
 
@@ -459,7 +459,7 @@ class Backups(ClientPart):
             return
         channel = self._router.metadata.node(node_id)
         request = backup_pb2.ReadStateRequest(group_id=group_id, min_index=min_index)
-        async with aclosing(channel.read(channel.backup.ReadState, request, timeout_ms=STATE_TIMEOUT_MS)) as answers:
+        async with aclosing(channel.read(rpc_methods.READ_STATE, request, timeout_ms=STATE_TIMEOUT_MS)) as answers:
             while True:
                 try:
                     async with asyncio.timeout(PART_TIMEOUT_S):

@@ -7,6 +7,7 @@ from typing import Literal
 
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common import rpc_methods
 from raftmq.v1 import connections_pb2
 
 ConnectionProtocol = Literal["grpc", "kafka", "amqp", "sqs"]
@@ -90,7 +91,7 @@ class Connections(ClientPart):
         request = checked(connections_pb2.ListConnectionsRequest)(
             protocol=protocol or "", topic=topic, group=group, name_contains=containing, limit=limit, skip=skip
         )
-        response = await self._read(lambda node: node.connections.ListConnections, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_CONNECTIONS, request, timeout_ms)
         connections = tuple(map(_connection, response.connections))
         return ConnectionList(connections, response.total, tuple(response.silent_node_ids))
 
@@ -100,7 +101,7 @@ class Connections(ClientPart):
         An AMQP connection's unacknowledged messages are requeued at once, and others when their leases expire.
         """
         request = checked(connections_pb2.CloseConnectionRequest)(id=id, reason=reason)
-        await self._write(lambda node: node.connections.CloseConnection, request, timeout_ms)
+        await self._write(rpc_methods.CLOSE_CONNECTION, request, timeout_ms)
 
 
 def _connection(row: connections_pb2.Connection) -> ConnectionDescription:

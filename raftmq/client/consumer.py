@@ -16,6 +16,7 @@ from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, PartitionOffsets, TopicDescription
+from raftmq.common import rpc_methods
 from raftmq.errors import InternalError, InvalidArgument, Unimplemented, UnknownPartition, UnknownTopic
 from raftmq.v1 import broker_pb2
 
@@ -75,9 +76,7 @@ async def _ask(
     asked = checked(broker_pb2.ListOffsetsRequest)(partitions=partitions)
     asked.MergeFrom(request)
     topic = request.topic
-    response = await router.to_partition(
-        topic, partitions[0], lambda node: node.broker.ListOffsets, asked, timeout_ms=timeout_ms
-    )
+    response = await router.to_partition(topic, partitions[0], rpc_methods.LIST_OFFSETS, asked, timeout_ms=timeout_ms)
     bounds = {p.partition: protobuf_conversion.offsets(p) for p in response.partitions}
     missing = sorted(set(partitions) - set(bounds))
     if missing:

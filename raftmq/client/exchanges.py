@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from typing import Any, Literal, cast, get_args
 
 from raftmq.client._net.protobuf_conversion import checked
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.client.types import BatchReceipt, Headers
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.v1 import exchanges_pb2, types_pb2
 
@@ -134,7 +136,7 @@ class Exchanges(ClientPart):
         request = checked(exchanges_pb2.DeclareExchangeRequest)(
             name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
-        response = await self._change(lambda node: node.exchanges.DeclareExchange, request, timeout_ms)
+        response = await self._change(rpc_methods.DECLARE_EXCHANGE, request, timeout_ms)
         return _exchange(response.exchange)
 
     async def delete(self, name: str, *, force: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
@@ -144,7 +146,7 @@ class Exchanges(ClientPart):
         PreconditionFailed.
         """
         request = checked(exchanges_pb2.DeleteExchangeRequest)(name=name, force=force)
-        await self._change(lambda node: node.exchanges.DeleteExchange, request, timeout_ms)
+        await self._change(rpc_methods.DELETE_EXCHANGE, request, timeout_ms)
 
     async def bind(
         self,
@@ -180,7 +182,7 @@ class Exchanges(ClientPart):
             brief=brief,
             validate_only=validate_only,
         )
-        response = await self._change(lambda node: node.exchanges.Bind, request, timeout_ms)
+        response = await self._change(rpc_methods.BIND, request, timeout_ms)
         return _exchange(response.exchange)
 
     async def unbind(
@@ -204,13 +206,13 @@ class Exchanges(ClientPart):
         request = checked(exchanges_pb2.UnbindRequest)(
             exchange=exchange, binding=_binding(topic, to_exchange, routing_key, headers, match, label), brief=brief
         )
-        response = await self._change(lambda node: node.exchanges.Unbind, request, timeout_ms)
+        response = await self._change(rpc_methods.UNBIND, request, timeout_ms)
         return _exchange(response.exchange)
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[ExchangeDescription, ...]:
         """Return all exchanges, sorted by name."""
         request = exchanges_pb2.ListExchangesRequest()
-        response = await self._read(lambda node: node.exchanges.ListExchanges, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_EXCHANGES, request, timeout_ms)
         return tuple(_exchange(exchange) for exchange in response.exchanges)
 
     async def trace(
@@ -225,15 +227,15 @@ class Exchanges(ClientPart):
         request = checked(exchanges_pb2.TraceRouteRequest)(
             exchange=exchange, routing_key=routing_key, headers=wire_headers(headers), min_metadata_version=self.version
         )
-        response = await self._read(lambda node: node.exchanges.TraceRoute, request, timeout_ms)
+        response = await self._read(rpc_methods.TRACE_ROUTE, request, timeout_ms)
         steps = (
             RouteStep(step.exchange, tuple(_described(binding) for binding in step.bindings), step.alternate_exchange)
             for step in response.steps
         )
         return RouteDescription(tuple(response.topics), tuple(steps))
 
-    async def _change(self, select: Select[Any, Any], request: Any, timeout_ms: int) -> Any:
-        response = await self._write(select, request, timeout_ms)
+    async def _change(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
+        response = await self._write(method, request, timeout_ms)
         self.version = max(self.version, response.metadata_version)
         return response
 

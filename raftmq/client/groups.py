@@ -23,10 +23,12 @@ from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
 from raftmq.client._instrumentation import traced
 from raftmq.client._net.protobuf_conversion import checked, in_range, to_timestamp, unknown_option
-from raftmq.client._net.router import ClientPart, Router, Select
+from raftmq.client._net.router import ClientPart, Router
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write
 from raftmq.client.types import Isolation
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import InvalidArgument, UnknownGroup
 from raftmq.v1 import groups_pb2
 
@@ -248,7 +250,7 @@ class Groups(ClientPart):
     async def list(self, *, timeout_ms: int = TIMEOUT_MS) -> tuple[GroupSummary, ...]:
         """Return all consumer groups that have members or committed offsets, sorted by name."""
         request = groups_pb2.ListConsumerGroupsRequest()
-        response = await self._read(lambda node: node.groups.ListConsumerGroups, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_CONSUMER_GROUPS, request, timeout_ms)
         return tuple(
             GroupSummary(group.group, group.members, group.group_epoch, tuple(group.topics))
             for group in response.groups
@@ -258,7 +260,7 @@ class Groups(ClientPart):
         """Describe a consumer group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
         request = checked(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
         calls = CoordinatorCalls(self._router, group)
-        response = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
+        response = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
         return _described(response)
 
     async def committed(
@@ -273,7 +275,7 @@ class Groups(ClientPart):
         """
         request = checked(groups_pb2.FetchOffsetsRequest)(group=group, despite_transactions=despite_transactions)
         calls = CoordinatorCalls(self._router, group)
-        response = await calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=timeout_ms)
+        response = await calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=timeout_ms)
         return {
             (committed.topic, committed.partition): CommittedOffset(
                 committed.offset, committed.metadata, committed.committed_at.ToMilliseconds()
@@ -357,7 +359,7 @@ class Groups(ClientPart):
             raise InvalidArgument(f'to must be "earliest", "latest", an offset or a time, not {to!r}', field="to")
         calls = CoordinatorCalls(self._router, group)
         judge = may_retry_read if shift is None else may_retry_write
-        response = await calls.call(lambda node: node.groups.ResetOffsets, request, timeout_ms=timeout_ms, judge=judge)
+        response = await calls.call(rpc_methods.RESET_OFFSETS, request, timeout_ms=timeout_ms, judge=judge)
         return tuple(
             OffsetReset(changed.partition, changed.before if changed.HasField("before") else None, changed.after)
             for changed in response.offsets
@@ -368,7 +370,7 @@ class Groups(ClientPart):
         UnknownGroup.
         """
         request = checked(groups_pb2.DeleteConsumerGroupRequest)(group=group)
-        await self._forget(group, lambda node: node.groups.DeleteConsumerGroup, request, timeout_ms)
+        await self._forget(group, rpc_methods.DELETE_CONSUMER_GROUP, request, timeout_ms)
 
     async def delete_offsets(
         self, group: str, topic: str, partitions: Sequence[int] = (), *, timeout_ms: int = TIMEOUT_MS
@@ -380,12 +382,12 @@ class Groups(ClientPart):
         request = checked(groups_pb2.DeleteOffsetsRequest)(
             group=group, topic=checked(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions)
         )
-        await self._forget(group, lambda node: node.groups.DeleteOffsets, request, timeout_ms)
+        await self._forget(group, rpc_methods.DELETE_OFFSETS, request, timeout_ms)
 
-    async def _forget(self, group: str, select: Select[Any, Any], request: Any, timeout_ms: int) -> None:
+    async def _forget(self, group: str, method: AnyMethod, request: Any, timeout_ms: int) -> None:
         doubt = OutcomeTracker()
         try:
-            await CoordinatorCalls(self._router, group).call(select, request, timeout_ms=timeout_ms, doubt=doubt)
+            await CoordinatorCalls(self._router, group).call(method, request, timeout_ms=timeout_ms, doubt=doubt)
         except UnknownGroup:
             if not doubt.is_there:
                 raise  # otherwise an earlier attempt deleted it, but its response was lost

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import ClientPart
 from raftmq.client.types import ConsumedRecord
+from raftmq.common import rpc_methods
 from raftmq.v1 import monitoring_pb2
 
 TIMEOUT_MS = 20_000
@@ -104,9 +105,7 @@ class Monitoring(ClientPart):
         return await self._explain(checked(monitoring_pb2.ExplainRequest)(operation_id=operation_id))
 
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:
-        response: monitoring_pb2.ExplainResponse = await self._read(
-            lambda node: node.monitoring.Explain, request, TIMEOUT_MS
-        )
+        response: monitoring_pb2.ExplainResponse = await self._read(rpc_methods.EXPLAIN, request, TIMEOUT_MS)
         level = monitoring_pb2.HealthLevel.Name(response.level).removeprefix("HEALTH_LEVEL_").lower()
         steps = tuple(NextStep(step.text, step.command) for step in response.steps)
         return Explanation(level, response.cause, tuple(response.evidence), steps)
@@ -116,9 +115,7 @@ class Monitoring(ClientPart):
         and OffsetOutOfRange.
         """
         request = checked(monitoring_pb2.TraceRecordRequest)(topic=topic, partition=partition, offset=offset)
-        response: monitoring_pb2.TraceRecordResponse = await self._read(
-            lambda node: node.monitoring.TraceRecord, request, TIMEOUT_MS
-        )
+        response: monitoring_pb2.TraceRecordResponse = await self._read(rpc_methods.TRACE_RECORD, request, TIMEOUT_MS)
         events = tuple(
             RecordEvent(
                 "dropped"
@@ -153,7 +150,7 @@ class Monitoring(ClientPart):
             topic=topic, partitions=partitions, text=text, key=key, newest=newest, limit=limit
         )
         response: monitoring_pb2.SearchRecordsResponse = await self._read(
-            lambda node: node.monitoring.SearchRecords, request, TIMEOUT_MS
+            rpc_methods.SEARCH_RECORDS, request, TIMEOUT_MS
         )
         records = tuple(_record(topic, found) for found in response.records)
         return SearchResult(records, response.searched, response.is_partial)

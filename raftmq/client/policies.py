@@ -9,6 +9,7 @@ from typing import Any
 
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import admin_pb2
 
@@ -64,19 +65,19 @@ class Policies(ClientPart):
             priority=priority,
             is_operator=operator,
         )
-        await self._write(lambda node: node.admin.SetPolicy, admin_pb2.SetPolicyRequest(policy=policy), timeout_ms)
+        await self._write(rpc_methods.SET_POLICY, admin_pb2.SetPolicyRequest(policy=policy), timeout_ms)
 
     async def delete(
         self, name: str, *, vhost: str = "/", operator: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
         """Delete a policy. Its queues get the next matching policy, or their own settings. Raises NotFound."""
         request = checked(admin_pb2.DeletePolicyRequest)(vhost=vhost, name=name, is_operator=operator)
-        await self._write(lambda node: node.admin.DeletePolicy, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_POLICY, request, timeout_ms)
 
     async def list(self, vhost: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[PolicyDescription, ...]:
         """Return the policies of a virtual host, or of all if `vhost` is empty, with the highest priority first."""
         request = checked(admin_pb2.ListPoliciesRequest)(vhost=vhost)
-        response = await self._read(lambda node: node.admin.ListPolicies, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_POLICIES, request, timeout_ms)
         return tuple(
             PolicyDescription(
                 one.vhost,

@@ -23,14 +23,15 @@ from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.protobuf_conversion import checked
-from raftmq.client._net.router import Reply, Router, Select
+from raftmq.client._net.router import Reply, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
 from raftmq.client.retry import Result, may_retry_read
 from raftmq.client.tracing import sending, with_context
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import Method
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
@@ -85,13 +86,13 @@ class _Attempts:
         """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
 
-    async def ask(self, select: Select[Any, Reply], request: Any) -> Reply:
+    async def ask(self, method: Method[Any, Reply], request: Any) -> Reply:
         """Send the request to one node, without retries."""
         self._count += 1
         spent_ms = int((self._loop.time() - self._began) * 1000)
         left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
         request.timeout.FromMilliseconds(left_ms)
-        return await self._router.to_any(select, request, timeout_ms=left_ms, judge=lambda _: False)
+        return await self._router.to_any(method, request, timeout_ms=left_ms, judge=lambda _: False)
 
     def note(self, error: RaftmqError) -> None:
         """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
@@ -129,7 +130,7 @@ class _Publish:
     async def _attempt(self) -> None:
         """Make one attempt to publish. Raises the first retriable error."""
         try:
-            response = await self._attempts.ask(lambda node: node.exchanges.Publish, self._request)
+            response = await self._attempts.ask(rpc_methods.PUBLISH, self._request)
         except RaftmqError as error:
             self._attempts.note(error)
             raise
@@ -330,7 +331,7 @@ class PublishingClient:
         async def attempt() -> tuple[BatchReceipt, ...]:
             nonlocal reason
             try:
-                receipts = _receipts(await attempts.ask(lambda node: node.broker.Produce, request))
+                receipts = _receipts(await attempts.ask(rpc_methods.PRODUCE, request))
             except RaftmqError as error:
                 attempts.note(error)
                 reason = error if reason is None or not isinstance(error, DeadlineExceeded) else reason

@@ -30,6 +30,7 @@ from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
 from raftmq.client.types import Acks, NewRecord
+from raftmq.common import rpc_methods
 from raftmq.errors import InternalError, InvalidArgument, QueuePaused, RaftmqError, Unavailable, UnknownPartition
 from raftmq.v1 import queue_pb2
 
@@ -596,7 +597,7 @@ class ReceiveCalls:
                 response = await self._router.to_partition(
                     self._worker.topic,
                     request.partition,
-                    lambda node: node.queue.Receive,
+                    rpc_methods.RECEIVE,
                     request,
                     timeout_ms=wait_ms + ANSWER_MARGIN_MS,
                     load=Load(received=request.max_bytes),

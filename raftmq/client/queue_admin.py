@@ -14,7 +14,7 @@ from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
 from raftmq.client._queue.acknowledgements import SettleKind, SettleOptions, settle_request
 from raftmq.client.retry import may_retry_read, may_retry_receive
 from raftmq.client.temporary_queues import TemporaryQueues
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, RaftmqError, UnexpectedVersion, UnknownQueueGroup
 from raftmq.settings import QUEUE_GROUP_SETTINGS, OverflowPolicy
 from raftmq.settings import QueueSettings as QueueSettings
@@ -266,7 +266,7 @@ class Queues(ClientPart):
             expected_version=expected_version,
             validate_only=validate_only,
         )
-        response = await self._write(lambda node: node.queue.SetGroup, request, timeout_ms)
+        response = await self._write(rpc_methods.SET_GROUP, request, timeout_ms)
         return _group(response.group)
 
     async def alter_group(
@@ -295,20 +295,20 @@ class Queues(ClientPart):
     async def delete_group(self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a queue group and its state, but keep the records. Raises UnknownQueueGroup and UnknownTopic."""
         request = checked(queue_pb2.DeleteGroupRequest)(topic=topic, group=group)
-        await self._write(lambda node: node.queue.DeleteGroup, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_GROUP, request, timeout_ms)
 
     async def list_groups(
         self, topic: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[QueueGroupDescription, ...]:
         """Return the queue groups of `topic`, or of all topics if it is empty."""
         request = checked(queue_pb2.ListGroupsRequest)(topic=topic)
-        response = await self._read(lambda node: node.queue.ListGroups, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_GROUPS, request, timeout_ms)
         return tuple(map(_group, response.groups))
 
     async def list_temporary(self, name_contains: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TemporaryQueues:
         """Return the temporary AMQP queues, which nodes keep in memory."""
         request = checked(queue_pb2.ListTemporaryQueuesRequest)(name_contains=name_contains)
-        return TemporaryQueues.of(await self._read(lambda node: node.queue.ListTemporaryQueues, request, timeout_ms))
+        return TemporaryQueues.of(await self._read(rpc_methods.LIST_TEMPORARY_QUEUES, request, timeout_ms))
 
     async def describe_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -317,7 +317,7 @@ class Queues(ClientPart):
         UnknownQueueGroup.
         """
         request = checked(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
-        response = await self._read(lambda node: node.queue.DescribeGroup, request, timeout_ms)
+        response = await self._read(rpc_methods.DESCRIBE_GROUP, request, timeout_ms)
         counts = sorted(map(_counts, response.partitions), key=lambda counted: counted.partition)
         return _group(response.group), tuple(counts)
 
@@ -343,7 +343,7 @@ class Queues(ClientPart):
         request = checked(queue_pb2.PeekRequest)(
             topic=topic, group=group, partition=partition, state=wanted, offset=offset, max_messages=max_messages
         )
-        answer = await self._read(lambda node: node.queue.Peek, request, timeout_ms)
+        answer = await self._read(rpc_methods.PEEK, request, timeout_ms)
         messages = tuple(_peeked(partition, answer.topic_id, message) for message in answer.messages)
         return messages, answer.next_offset if answer.HasField("next_offset") else None
 
@@ -384,7 +384,7 @@ class Queues(ClientPart):
             fill=True,
         )
         response = await self._router.to_any(
-            lambda node: node.queue.Receive,
+            rpc_methods.RECEIVE,
             request,
             timeout_ms=SHARES * (wait_ms + RECEIVE_MARGIN_MS),
             judge=may_retry_receive,
@@ -412,9 +412,9 @@ class Queues(ClientPart):
         InvalidArgument, UnknownQueueGroup, and the last error if no partition responded.
         """
         options = SettleOptions(SettleKind(verdict), delay_ms, reason, error)
-        select, request = settle_request(topic, group, options, tokens, processed_keys)
+        method, request = settle_request(topic, group, options, tokens, processed_keys)
         # Retries are safe: settling or extending a token again in the same way gets the same response.
-        response = await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
+        response = await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(
             _refused(response),
             tuple(getattr(response, "at_end", ())),
@@ -438,9 +438,7 @@ class Queues(ClientPart):
         """
         lease = None if lease_ms is None else to_duration(lease_ms)
         request = checked(queue_pb2.ExtendRequest)(topic=topic, group=group, tokens=tokens, lease=lease, alone=alone)
-        response = await self._router.to_any(
-            lambda node: node.queue.Extend, request, timeout_ms=timeout_ms, judge=may_retry_read
-        )
+        response = await self._router.to_any(rpc_methods.EXTEND, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(_refused(response))
 
     async def redrive(
@@ -480,7 +478,7 @@ class Queues(ClientPart):
             timeout=to_duration(timeout_ms),
             topic_id=topic_id,
         )
-        response = await self._write(lambda node: node.queue.Redrive, request, timeout_ms + DEFAULT_TIMEOUT_MS)
+        response = await self._write(rpc_methods.REDRIVE, request, timeout_ms + DEFAULT_TIMEOUT_MS)
         return tuple(
             Redriven(
                 found.partition,
@@ -523,7 +521,7 @@ class Queues(ClientPart):
             dry_run=dry_run,
             topic_id=topic_id,
         )
-        response = await self._write(lambda node: node.queue.DropParked, request, timeout_ms)
+        response = await self._write(rpc_methods.DROP_PARKED, request, timeout_ms)
         return tuple(
             Dropped(
                 found.partition,
@@ -554,7 +552,7 @@ class Queues(ClientPart):
         request = checked(queue_pb2.FindProcessedKeysRequest)(
             topic=topic, group=group, keys=keys, partitions=partitions
         )
-        response = await self._read(lambda node: node.queue.FindProcessedKeys, request, timeout_ms)
+        response = await self._read(rpc_methods.FIND_PROCESSED_KEYS, request, timeout_ms)
         return tuple(
             ProcessedKey(keys[found.position], found.partition, found.offset, found.processed_at.ToMilliseconds())
             for found in response.found
@@ -574,7 +572,7 @@ class Queues(ClientPart):
         request = checked(queue_pb2.MoveBackRequest)(
             topic=topic, group=group, max_messages=max_messages, allow_duplicates=allow_duplicates
         )
-        response = await self._write(lambda node: node.queue.MoveBack, request, timeout_ms)
+        response = await self._write(rpc_methods.MOVE_BACK, request, timeout_ms)
         return MoveBackResult(response.moved, response.skipped, response.is_complete)
 
     async def purge(
@@ -586,7 +584,7 @@ class Queues(ClientPart):
         the error of a partition that failed, in which case others may have been purged.
         """
         request = checked(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
-        return int((await self._write(lambda node: node.queue.Purge, request, timeout_ms)).purged)
+        return int((await self._write(rpc_methods.PURGE, request, timeout_ms)).purged)
 
     async def seek(
         self,
@@ -617,7 +615,7 @@ class Queues(ClientPart):
             setattr(request, position, True)
         else:
             raise InvalidArgument('must be "earliest", "latest", an offset or a time', field="position")
-        response = await self._write(lambda node: node.queue.SeekGroup, request, timeout_ms)
+        response = await self._write(rpc_methods.SEEK_GROUP, request, timeout_ms)
         for sought in response.partitions:
             if sought.HasField("error"):
                 raise grpc_status.from_message(sought.error)
@@ -631,7 +629,7 @@ class Queues(ClientPart):
         Raises UnknownQueueGroup, UnknownPartition, and the error of a partition that failed.
         """
         request = checked(queue_pb2.ResumeGroupRequest)(topic=topic, group=group, partitions=partitions)
-        response = await self._write(lambda node: node.queue.ResumeGroup, request, timeout_ms)
+        response = await self._write(rpc_methods.RESUME_GROUP, request, timeout_ms)
         for failure in response.failures:
             raise grpc_status.from_message(failure.error)
 
@@ -654,7 +652,7 @@ class Queues(ClientPart):
         request = checked(queue_pb2.CancelScheduledRequest)(
             topic=topic, group=group, partition=partition, offset=offset, topic_id=topic_id
         )
-        response = await self._write(lambda node: node.queue.CancelScheduled, request, timeout_ms)
+        response = await self._write(rpc_methods.CANCEL_SCHEDULED, request, timeout_ms)
         return tuple(response.cancelled), tuple(response.too_late)
 
 

@@ -8,6 +8,7 @@ from typing import Literal, get_args
 from raftmq.client._consume.membership import CoordinatorCalls, Partition
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import transactions_pb2
 
@@ -56,14 +57,14 @@ class Transactions(ClientPart):
             raise InvalidArgument(f"{wrong[0]!r} is not one of {', '.join(STATES)}", field="states")
         request = transactions_pb2.ListTransactionsRequest()
         request.states.extend(transactions_pb2.TransactionState.ValueType(STATES.index(name) + 1) for name in states)
-        response = await self._read(lambda node: node.transactions.ListTransactions, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_TRANSACTIONS, request, timeout_ms)
         return tuple(TransactionSummary(*_summary(listing)) for listing in response.transactions)
 
     async def describe(self, id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TransactionDescription:
         """Return the state, partitions and consumer groups of an id's transaction. Raises UnknownTransaction."""
         request = checked(transactions_pb2.DescribeTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
-        response = await calls.call(lambda node: node.transactions.DescribeTransaction, request, timeout_ms=timeout_ms)
+        response = await calls.call(rpc_methods.DESCRIBE_TRANSACTION, request, timeout_ms=timeout_ms)
         return TransactionDescription(
             *_summary(response.transaction),
             timeout_ms=response.timeout.ToMilliseconds(),
@@ -79,7 +80,7 @@ class Transactions(ClientPart):
         """
         request = checked(transactions_pb2.AbortTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
-        response = await calls.call(lambda node: node.transactions.AbortTransaction, request, timeout_ms=timeout_ms)
+        response = await calls.call(rpc_methods.ABORT_TRANSACTION, request, timeout_ms=timeout_ms)
         return response.was_open
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.v1 import admin_pb2
 
@@ -29,7 +30,7 @@ class VirtualHostAdmin(ClientPart):
     async def create_virtual_host(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Create a virtual host, unless it exists. Raises InvalidArgument, or ClusterTooOld during an upgrade."""
         request = checked(admin_pb2.CreateVirtualHostRequest)(name=name)
-        await self._write(lambda node: node.admin.CreateVirtualHost, request, timeout_ms)
+        await self._write(rpc_methods.CREATE_VIRTUAL_HOST, request, timeout_ms)
 
     async def alter_virtual_host(
         self, name: str, *, default_queue_type: str, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -39,7 +40,7 @@ class VirtualHostAdmin(ClientPart):
         Existing queues keep their type. Raises InvalidArgument, NotFound, or ClusterTooOld during an upgrade.
         """
         request = checked(admin_pb2.AlterVirtualHostRequest)(name=name, default_queue_type=default_queue_type)
-        await self._write(lambda node: node.admin.AlterVirtualHost, request, timeout_ms)
+        await self._write(rpc_methods.ALTER_VIRTUAL_HOST, request, timeout_ms)
 
     async def delete_virtual_host(
         self, name: str, *, force: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -49,10 +50,10 @@ class VirtualHostAdmin(ClientPart):
         With `force`, its queues, messages and exchanges are deleted too. Without it, they cause PreconditionFailed.
         """
         request = checked(admin_pb2.DeleteVirtualHostRequest)(name=name, force=force)
-        await self._write(lambda node: node.admin.DeleteVirtualHost, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_VIRTUAL_HOST, request, timeout_ms)
 
     async def list_virtual_hosts(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[VirtualHostDescription, ...]:
         """Return "/" and then the other virtual hosts that the caller may see, sorted by name."""
         request = admin_pb2.ListVirtualHostsRequest()
-        response = await self._read(lambda node: node.admin.ListVirtualHosts, request, timeout_ms)
+        response = await self._read(rpc_methods.LIST_VIRTUAL_HOSTS, request, timeout_ms)
         return tuple(from_message(VirtualHostDescription, vhost) for vhost in response.virtual_hosts)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from raftmq.client._net.router import Reply, Request, Select
+from raftmq.client._net.router import Reply, Request
 from raftmq.client.client import Client
 from raftmq.client.retry import may_retry_read, may_retry_write
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import ANY_NAME, BASIC_RESOURCES, Resource
+from raftmq.common.rpc import Method
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS
 from raftmq.mirror.source import Bounds, Commit, Partition
 from raftmq.v1 import access_pb2, broker_pb2, groups_pb2, rules_pb2
@@ -23,23 +25,23 @@ class Connection:
         self.client = client
         self._router = client._router
 
-    async def read(self, select: Select[Request, Reply], request: Request) -> Reply:
+    async def read(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send an idempotent request to any node, with retries."""
-        return await self._router.to_any(select, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
+        return await self._router.to_any(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
 
-    async def write(self, select: Select[Request, Reply], request: Request) -> Reply:
+    async def write(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send a request to any node, and retry it only if it certainly was not applied."""
-        return await self._router.to_any(select, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
+        return await self._router.to_any(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
 
     async def to_leader(
-        self, topic: str, partition: int, select: Select[Request, Reply], request: Request, wait_ms: int = 0
+        self, topic: str, partition: int, method: Method[Request, Reply], request: Request, wait_ms: int = 0
     ) -> Reply:
         """Send an idempotent request to a partition's leader, with retries. `wait_ms` extends the timeout for a long
         poll.
         """
 
         async def attempt() -> Reply:
-            return await self._router.to_partition(topic, partition, select, request, timeout_ms=TIMEOUT_MS + wait_ms)
+            return await self._router.to_partition(topic, partition, method, request, timeout_ms=TIMEOUT_MS + wait_ms)
 
         if not self._router.metadata.image.has_partition(topic, partition):
             await self._router.refresh_quietly(TIMEOUT_MS)
@@ -47,11 +49,11 @@ class Connection:
 
     async def user(self) -> str:
         """Return the name of the caller's user, or "" if it is anonymous."""
-        return (await self.read(lambda node: node.access.WhoAmI, access_pb2.WhoAmIRequest())).user
+        return (await self.read(rpc_methods.WHO_AM_I, access_pb2.WhoAmIRequest())).user
 
     async def hidden_from(self, user: str) -> set[Resource]:
         """Return the kinds of resources whose lists may be incomplete, because `user` may not describe them all."""
-        listed = await self.read(lambda node: node.access.ListRules, rules_pb2.ListRulesRequest(user=user))
+        listed = await self.read(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(user=user))
         if not listed.are_enforced or user in listed.administrators:
             return set()
         allowed = {rule.resource for rule in listed.rules if rule.name == ANY_NAME and set(rule.allow) - set(rule.deny)}
@@ -60,7 +62,7 @@ class Connection:
 
     async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
         request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)
-        listed = await self.read(lambda node: node.broker.ListOffsets, request)
+        listed = await self.read(rpc_methods.LIST_OFFSETS, request)
         return {one.partition: Bounds(one.log_start_offset, one.high_watermark) for one in listed.partitions}
 
     async def fetch(
@@ -71,10 +73,10 @@ class Connection:
             topic=topic, topic_id=topic_id, partition=partition, offset=offset, max_bytes=max_bytes, kafka_batches=True
         )
         request.max_wait.FromMilliseconds(wait_ms)
-        return await self.to_leader(topic, partition, lambda node: node.broker.Fetch, request, wait_ms)
+        return await self.to_leader(topic, partition, rpc_methods.FETCH, request, wait_ms)
 
     async def committed(self, group: str) -> dict[Partition, Commit]:
         """Return the committed offsets of a consumer group, without those of open transactions."""
         request = groups_pb2.FetchOffsetsRequest(group=group, despite_transactions=True)
-        fetched = await self.read(lambda node: node.groups.FetchOffsets, request)
+        fetched = await self.read(rpc_methods.FETCH_OFFSETS, request)
         return {(one.topic, one.partition): Commit(one.offset, one.metadata) for one in fetched.offsets}

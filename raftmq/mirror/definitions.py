@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
+from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata.policy_definitions import CLASSIC
 from raftmq.errors import Unimplemented
@@ -48,7 +49,7 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
     kind = Kind.VIRTUAL_HOSTS
 
     async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.VirtualHost]:
-        listed = await cluster.read(lambda node: node.admin.ListVirtualHosts, admin_pb2.ListVirtualHostsRequest())
+        listed = await cluster.read(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
         for vhost in listed.virtual_hosts:
             vhost.topics = vhost.exchanges = 0
             vhost.default_queue_type = vhost.default_queue_type or CLASSIC
@@ -59,14 +60,14 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
     ) -> None:
         if present is None:
             request = admin_pb2.CreateVirtualHostRequest(name=item.name)
-            await cluster.write(lambda node: node.admin.CreateVirtualHost, request)
+            await cluster.write(rpc_methods.CREATE_VIRTUAL_HOST, request)
         if present is not None or item.default_queue_type != CLASSIC:
             altered = admin_pb2.AlterVirtualHostRequest(name=item.name, default_queue_type=item.default_queue_type)
-            await cluster.write(lambda node: node.admin.AlterVirtualHost, altered)
+            await cluster.write(rpc_methods.ALTER_VIRTUAL_HOST, altered)
 
     async def remove(self, cluster: Connection, item: admin_pb2.VirtualHost) -> None:
         request = admin_pb2.DeleteVirtualHostRequest(name=item.name)  # not forced, so it keeps the copies of its topics
-        await cluster.write(lambda node: node.admin.DeleteVirtualHost, request)
+        await cluster.write(rpc_methods.DELETE_VIRTUAL_HOST, request)
 
     def title(self, item: admin_pb2.VirtualHost) -> str:
         return f"virtual host {item.name}"
@@ -80,7 +81,7 @@ class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
 
     async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.ExchangeInfo]:
         request = exchanges_pb2.ListExchangesRequest(brief=True)
-        listed = await cluster.read(lambda node: node.exchanges.ListExchanges, request)
+        listed = await cluster.read(rpc_methods.LIST_EXCHANGES, request)
         return {exchange.name: exchange for exchange in listed.exchanges}
 
     async def apply(
@@ -94,11 +95,11 @@ class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
                 request.replaced_label = present.label
             else:  # Neither can be altered. The next pass restores the bindings.
                 await self.remove(cluster, present)
-        await cluster.write(lambda node: node.exchanges.DeclareExchange, request)
+        await cluster.write(rpc_methods.DECLARE_EXCHANGE, request)
 
     async def remove(self, cluster: Connection, item: exchanges_pb2.ExchangeInfo) -> None:
         request = exchanges_pb2.DeleteExchangeRequest(name=item.name, force=True)
-        await cluster.write(lambda node: node.exchanges.DeleteExchange, request)
+        await cluster.write(rpc_methods.DELETE_EXCHANGE, request)
 
     def title(self, item: exchanges_pb2.ExchangeInfo) -> str:
         return f"exchange {item.name}"
@@ -113,7 +114,7 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
     kind = Kind.BINDINGS
 
     async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.BindRequest]:
-        listed = await cluster.read(lambda node: node.exchanges.ListExchanges, exchanges_pb2.ListExchangesRequest())
+        listed = await cluster.read(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
         found: dict[Hashable, exchanges_pb2.BindRequest] = {}
         for exchange in listed.exchanges:
             for binding in exchange.bindings:
@@ -125,11 +126,11 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
     async def apply(
         self, cluster: Connection, item: exchanges_pb2.BindRequest, present: exchanges_pb2.BindRequest | None
     ) -> None:
-        await cluster.write(lambda node: node.exchanges.Bind, item)
+        await cluster.write(rpc_methods.BIND, item)
 
     async def remove(self, cluster: Connection, item: exchanges_pb2.BindRequest) -> None:
         request = exchanges_pb2.UnbindRequest(exchange=item.exchange, binding=item.binding, brief=True)
-        await cluster.write(lambda node: node.exchanges.Unbind, request)
+        await cluster.write(rpc_methods.UNBIND, request)
 
     def title(self, item: exchanges_pb2.BindRequest) -> str:
         key = f" with the key {item.binding.routing_key!r}" if item.binding.routing_key else ""
@@ -143,15 +144,15 @@ class Policies(Definition[admin_pb2.Policy]):
     kind = Kind.POLICIES
 
     async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Policy]:
-        listed = await cluster.read(lambda node: node.admin.ListPolicies, admin_pb2.ListPoliciesRequest())
+        listed = await cluster.read(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())
         return {(self.prefix(policy), policy.name, policy.is_operator): policy for policy in listed.policies}
 
     async def apply(self, cluster: Connection, item: admin_pb2.Policy, present: admin_pb2.Policy | None) -> None:
-        await cluster.write(lambda node: node.admin.SetPolicy, admin_pb2.SetPolicyRequest(policy=item))
+        await cluster.write(rpc_methods.SET_POLICY, admin_pb2.SetPolicyRequest(policy=item))
 
     async def remove(self, cluster: Connection, item: admin_pb2.Policy) -> None:
         request = admin_pb2.DeletePolicyRequest(vhost=item.vhost, name=item.name, is_operator=item.is_operator)
-        await cluster.write(lambda node: node.admin.DeletePolicy, request)
+        await cluster.write(rpc_methods.DELETE_POLICY, request)
 
     def title(self, item: admin_pb2.Policy) -> str:
         noun = "operator policy" if item.is_operator else "policy"
@@ -168,7 +169,7 @@ class Users(Definition[access_pb2.User]):
 
     async def export(self, cluster: Connection) -> dict[Hashable, access_pb2.User]:
         request = access_pb2.ListUsersRequest(include_verifiers=True)
-        listed = await cluster.read(lambda node: node.access.ListUsers, request)
+        listed = await cluster.read(rpc_methods.LIST_USERS, request)
         if listed.users and not listed.has_verifiers:
             raise Unimplemented("the cluster is too old to export passwords: upgrade all of its nodes")
         for user in listed.users:
@@ -182,13 +183,13 @@ class Users(Definition[access_pb2.User]):
             altered = access_pb2.AlterScramCredentialsRequest(
                 name=item.name, verifiers=item.verifiers, deleted_mechanisms=dropped
             )
-            await cluster.write(lambda node: node.access.AlterScramCredentials, altered)
+            await cluster.write(rpc_methods.ALTER_SCRAM_CREDENTIALS, altered)
         else:  # A password hash from RabbitMQ is no SCRAM credential.
             request = access_pb2.SetUserRequest(name=item.name, verifiers=item.verifiers, replace=present is not None)
-            await cluster.write(lambda node: node.access.SetUser, request)
+            await cluster.write(rpc_methods.SET_USER, request)
 
     async def remove(self, cluster: Connection, item: access_pb2.User) -> None:
-        await cluster.write(lambda node: node.access.DeleteUser, access_pb2.DeleteUserRequest(name=item.name))
+        await cluster.write(rpc_methods.DELETE_USER, access_pb2.DeleteUserRequest(name=item.name))
 
     def title(self, item: access_pb2.User) -> str:
         return f"user {item.name}"
@@ -199,13 +200,13 @@ class Acls(Definition[rules_pb2.AccessRule]):
 
     async def export(self, cluster: Connection) -> dict[Hashable, rules_pb2.AccessRule]:
         request = rules_pb2.ListRulesRequest(include_bindings=True)
-        listed = await cluster.read(lambda node: node.access.ListRules, request)
+        listed = await cluster.read(rpc_methods.LIST_RULES, request)
         return {(rule.user, rule.resource, rule.name): rule for rule in listed.rules}
 
     async def apply(
         self, cluster: Connection, item: rules_pb2.AccessRule, present: rules_pb2.AccessRule | None
     ) -> None:
-        await cluster.write(lambda node: node.access.AddRules, rules_pb2.AddRulesRequest(rules=[item]))
+        await cluster.write(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[item]))
         if present is not None:
             surplus = rules_pb2.AccessRule(user=item.user, resource=item.resource, name=item.name)
             surplus.allow.extend(operation for operation in present.allow if operation not in item.allow)
@@ -214,7 +215,7 @@ class Acls(Definition[rules_pb2.AccessRule]):
                 await self.remove(cluster, surplus)
 
     async def remove(self, cluster: Connection, item: rules_pb2.AccessRule) -> None:
-        await cluster.write(lambda node: node.access.RemoveRules, rules_pb2.RemoveRulesRequest(rules=[item]))
+        await cluster.write(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=[item]))
 
     def title(self, item: rules_pb2.AccessRule) -> str:
         resource = rules_pb2.ResourceKind.Name(item.resource).removeprefix("RESOURCE_KIND_").lower()
@@ -225,14 +226,14 @@ class Quotas(Definition[admin_pb2.Quota]):
     kind = Kind.QUOTAS
 
     async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Quota]:
-        listed = await cluster.read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest())
+        listed = await cluster.read(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
     async def apply(self, cluster: Connection, item: admin_pb2.Quota, present: admin_pb2.Quota | None) -> None:
-        await cluster.write(lambda node: node.admin.SetQuota, admin_pb2.SetQuotaRequest(quota=item))
+        await cluster.write(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest(quota=item))
 
     async def remove(self, cluster: Connection, item: admin_pb2.Quota) -> None:
-        await cluster.write(lambda node: node.admin.DeleteQuota, admin_pb2.DeleteQuotaRequest(client_id=item.client_id))
+        await cluster.write(rpc_methods.DELETE_QUOTA, admin_pb2.DeleteQuotaRequest(client_id=item.client_id))
 
     def title(self, item: admin_pb2.Quota) -> str:
         return f"the quota of client {item.client_id}" if item.client_id else "the default quota"

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from raftmq.common import rpc_methods
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
 from raftmq.core.records.mirrored_batch import record_offsets
@@ -30,7 +31,7 @@ class Destination(Connection):
 
     async def create(self, source: SourceTopic, replication_factor: int) -> None:
         """Create a mirrored topic. Raises MirrorError if the node is so old that it would create a writable one."""
-        info = await self.read(lambda node: node.broker.GetServerInfo, broker_pb2.GetServerInfoRequest())
+        info = await self.read(rpc_methods.GET_SERVER_INFO, broker_pb2.GetServerInfoRequest())
         if info.api_level < MIRRORS_API_LEVEL:
             raise MirrorError("the destination cluster does not support mirrored topics", "upgrade all of its nodes")
         request = admin_pb2.CreateTopicRequest(
@@ -40,7 +41,7 @@ class Destination(Connection):
             mirror_source=source.identity,
         )
         TOPIC_SETTINGS.write(source.settings, request)
-        await self.write(lambda node: node.admin.CreateTopic, request)
+        await self.write(rpc_methods.CREATE_TOPIC, request)
 
     async def alter(self, topic: TopicDescription, source: SourceTopic) -> None:
         """Add partitions to the mirrored `topic` if `source` has more, and otherwise copy the settings of `source`.
@@ -56,7 +57,7 @@ class Destination(Connection):
         else:
             TOPIC_SETTINGS.write(changes, request)
         if changes or request.partitions:
-            await self.write(lambda node: node.admin.AlterTopic, request)
+            await self.write(rpc_methods.ALTER_TOPIC, request)
 
     async def last_record(self, topic: TopicDescription, partition: int, bounds: Bounds) -> LastRecord | None:
         """Return a mirrored partition's last record within the offsets `bounds`, or None if there is none.
@@ -100,7 +101,7 @@ class Destination(Connection):
             source_end_offset=source_end,
             mirror_source=topic.mirror_source,
         )
-        await self.to_leader(topic.name, partition, lambda node: node.mirrors.AppendMirrored, request)
+        await self.to_leader(topic.name, partition, rpc_methods.APPEND_MIRRORED, request)
 
     async def report(
         self,
@@ -120,11 +121,11 @@ class Destination(Connection):
             failed_groups=failed_groups,
             comparison=comparison,
         )
-        await self.to_leader(topic.name, partition, lambda node: node.mirrors.ReportSource, request)
+        await self.to_leader(topic.name, partition, rpc_methods.REPORT_SOURCE, request)
 
     async def describe(self, topic: str) -> mirrors_pb2.DescribeMirrorResponse:
-        return await self.read(lambda node: node.mirrors.DescribeMirror, mirrors_pb2.DescribeMirrorRequest(topic=topic))
+        return await self.read(rpc_methods.DESCRIBE_MIRROR, mirrors_pb2.DescribeMirrorRequest(topic=topic))
 
     async def promote(self, topic: str, topic_id: int = 0) -> None:
         request = mirrors_pb2.PromoteTopicRequest(topic=topic, topic_id=topic_id)
-        await self.read(lambda node: node.mirrors.PromoteTopic, request)
+        await self.read(rpc_methods.PROMOTE_TOPIC, request)

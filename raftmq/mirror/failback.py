@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from raftmq.client.client import Client
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.errors import GroupNotEmpty, UnknownGroup
 from raftmq.mirror.connection import Connection
@@ -138,7 +138,7 @@ class Failback:
                 epoch=descent.epoch,
                 partitions=new.partitions,
             )
-            await self._old_cluster.write(lambda node: node.mirrors.ReplaceTopic, request)
+            await self._old_cluster.write(rpc_methods.REPLACE_TOPIC, request)
             return
         await self._demote(descent, PENDING + new.identity)  # fails if the topic was promoted since it was compared
         await self._rewind_offsets(old)
@@ -152,7 +152,7 @@ class Failback:
         request = mirrors_pb2.DemoteTopicRequest(
             topic=descent.old.name, topic_id=descent.old.topic_id, mirror_source=source, epoch=descent.epoch
         )
-        await self._old_cluster.read(lambda node: node.mirrors.DemoteTopic, request)
+        await self._old_cluster.read(rpc_methods.DEMOTE_TOPIC, request)
 
     # -- comparing ---------------------------------------------------------------------------------------------------
 
@@ -244,7 +244,7 @@ class Failback:
                 continue
             request = groups_pb2.CommitOffsetsRequest(group=group.name, offsets=offsets, rewind=True, from_mirror=True)
             try:
-                response = await self._old_cluster.write(lambda node: node.groups.CommitOffsets, request)
+                response = await self._old_cluster.write(rpc_methods.COMMIT_OFFSETS, request)
             except GroupNotEmpty:
                 raise MirrorError(
                     f"the offsets of consumer group {group.name} must move back, but it has members in this cluster",
@@ -256,7 +256,7 @@ class Failback:
 
 async def _lineage(cluster: Connection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
     request = mirrors_pb2.DescribeLineageRequest(topic=topic.name)
-    lineage = await cluster.read(lambda node: node.mirrors.DescribeLineage, request)
+    lineage = await cluster.read(rpc_methods.DESCRIBE_LINEAGE, request)
     if lineage.topic_id != topic.topic_id:
         raise _changed(topic)
     return lineage

@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import filterfalse
 from typing import NamedTuple
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import (
     GroupNotEmpty,
     InvalidArgument,
@@ -173,7 +173,7 @@ class OffsetCopier:
                 group=group, offsets=offsets[first : first + COMMITS_MAX], rewind=rewind, from_mirror=True
             )
             try:
-                response = await self._destination.write(lambda node: node.groups.CommitOffsets, request)
+                response = await self._destination.write(rpc_methods.COMMIT_OFFSETS, request)
                 errors = [grpc_status.from_message(refused.error) for refused in response.refused]
             except PreconditionFailed as error:
                 errors = [error]

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.client._net.router import Reply, Request, Select
+from raftmq.client._net.router import Reply, Request
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import Method
 from raftmq.mirror.connection import Connection
 from raftmq.v1 import mirrored_queues_pb2 as wire
 
@@ -23,31 +25,31 @@ class QueueCalls:
 
     async def read(self, offset: int) -> wire.ReadQueueRangeResponse:
         request = wire.ReadQueueRangeRequest(**self._names, offset=offset)
-        return await self._call(lambda node: node.mirrors.ReadQueueRange, request)
+        return await self._call(rpc_methods.READ_QUEUE_RANGE, request)
 
     async def begin(self) -> tuple[bytes, wire.QueuePages]:
         """Return a new fencing token, and the group's pages."""
-        begun = await self._call(lambda node: node.mirrors.BeginQueueCopy, wire.BeginQueueCopyRequest(**self._names))
+        begun = await self._call(rpc_methods.BEGIN_QUEUE_COPY, wire.BeginQueueCopyRequest(**self._names))
         return begun.fencing_token, await self._completed(begun.pages)
 
     async def write(self, token: bytes, found: wire.QueueRange) -> wire.WriteQueueRangeResponse:
         request = wire.WriteQueueRangeRequest(**self._names, fencing_token=token, range=found)
-        return await self._call(lambda node: node.mirrors.WriteQueueRange, request)
+        return await self._call(rpc_methods.WRITE_QUEUE_RANGE, request)
 
     async def restart(self, token: bytes, offset: int) -> wire.WriteQueueRangeResponse:
         request = wire.WriteQueueRangeRequest(**self._names, fencing_token=token, restart_offset=offset)
-        return await self._call(lambda node: node.mirrors.WriteQueueRange, request)
+        return await self._call(rpc_methods.WRITE_QUEUE_RANGE, request)
 
     @property
     def _names(self) -> dict[str, Any]:
         return {"topic": self.topic, "topic_id": self.topic_id, "partition": self.partition, "group": self.group}
 
-    async def _call(self, select: Select[Request, Reply], request: Request) -> Reply:
-        return await self.connection.to_leader(self.topic, self.partition, select, request)
+    async def _call(self, method: Method[Request, Reply], request: Request) -> Reply:
+        return await self.connection.to_leader(self.topic, self.partition, method, request)
 
     async def _pages_from(self, page: int) -> wire.QueuePages:
         request = wire.ListQueuePagesRequest(**self._names, page=page)
-        return (await self._call(lambda node: node.mirrors.ListQueuePages, request)).pages
+        return (await self._call(rpc_methods.LIST_QUEUE_PAGES, request)).pages
 
     async def _completed(self, listed: wire.QueuePages) -> wire.QueuePages:
         """Add the remaining pages to a list. The group may have read further meanwhile."""

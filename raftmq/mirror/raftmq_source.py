@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import product
 
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_set
 from raftmq.core.records.log_entry import crc32c
@@ -110,7 +111,7 @@ class RaftmqSource:
                 topic=topic.name, group=group, partition=partition, state=state, offset=first, max_messages=1
             )
             while request.offset < end:
-                peeked = await self._connection.read(lambda node: node.queue.Peek, request)
+                peeked = await self._connection.read(rpc_methods.PEEK, request)
                 for message in peeked.messages:
                     if message.offset < end and message.HasField("record"):
                         found[message.offset] = _encode(topic, message.record, message.append_time_ms)
@@ -134,7 +135,7 @@ class RaftmqSource:
             return SourceGroup(group.group, group.members > 0, mirrored)
 
         request = groups_pb2.ListConsumerGroupsRequest()
-        listed = await self._connection.read(lambda node: node.groups.ListConsumerGroups, request)
+        listed = await self._connection.read(rpc_methods.LIST_CONSUMER_GROUPS, request)
         return await for_each(listed.groups, describe)
 
     def queue(self, topic: SourceTopic, partition: int, group: str) -> QueueCalls:
@@ -145,7 +146,7 @@ class RaftmqSource:
         for group in topic.queue_groups:
             with suppress(UnknownQueueGroup):
                 request = queue_pb2.DescribeGroupRequest(topic=topic.name, group=group)
-                for counted in (await self._connection.read(lambda node: node.queue.DescribeGroup, request)).partitions:
+                for counted in (await self._connection.read(rpc_methods.DESCRIBE_GROUP, request)).partitions:
                     counts.setdefault(counted.partition, {})[group] = counted
         # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
         bounds = await self.bounds(topic, counts.keys()) if counts else {}

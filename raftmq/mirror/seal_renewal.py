@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
+from raftmq.common import rpc_methods
 from raftmq.core.records.header_signatures import replace_seal, seal_names
 from raftmq.errors import PermissionDenied, Unimplemented
 from raftmq.mirror.batch_builder import BATCH_BYTES, parse_record
@@ -46,11 +47,11 @@ class SealRenewer:
 
     async def _renew(self, topic: str, records: dict[int, types_pb2.Record]) -> None:
         check = mirrors_pb2.VerifySealsRequest(topic=topic, records=records.values())
-        valid = (await self._source.read(lambda node: node.mirrors.VerifySeals, check)).seals
+        valid = (await self._source.read(rpc_methods.VERIFY_SEALS, check)).seals
         if not valid:
             return
         request = mirrors_pb2.SignRecordsRequest(records=check.records, seals=valid)
-        signed = await self._destination.read(lambda node: node.mirrors.SignRecords, request)
+        signed = await self._destination.read(rpc_methods.SIGN_RECORDS, request)
         in_order = list(records.values())
         for seal in signed.seals:
             replace_seal(seal.name, in_order[seal.record], seal.value)

@@ -10,9 +10,11 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from typing import Any, Self, TypeVar
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.ids import GroupId
+from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT
 from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
 from raftmq.errors import (
     DeadlineExceeded,
@@ -23,12 +25,10 @@ from raftmq.errors import (
     Unavailable,
     UnknownQueueGroup,
 )
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
-from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
 from raftmq.node.broker.security.quotas import client_at
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.privileged_calls import Grant
@@ -41,7 +41,7 @@ RETRY_MIN_S = 1.0
 """A call is not retried with less time left: the client would get a timeout instead of the real error."""
 
 
-def should_retry(method: Rpc[Any, Any], error: RaftmqError) -> bool:
+def should_retry(method: AnyMethod, error: RaftmqError) -> bool:
     """Return whether a front end retries a call after `error`.
 
     Errors that a failover causes are retried, because AMQP and SQS clients know nothing of leaders. Back-pressure is
@@ -87,15 +87,15 @@ class ClientContext:
         """Whether the client may do anything besides authenticating."""
         return self.calls.admits(self.caller)
 
-    def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
+    def authorize(self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise the RaftmqError with which the broker would deny this call, without making the call."""
         try:
-            self.calls.check(method.name, request, self.caller)
+            self.calls.check(method, request, self.caller)
         except UnknownQueueGroup:
             self._deny_hidden_group(request)
             raise
 
-    def may(self, method: Rpc[RequestT, Any], request: RequestT) -> bool:
+    def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
         """Return whether the client is allowed to make this call."""
         try:
             self.authorize(method, request)
@@ -153,7 +153,7 @@ class ClientContext:
 
     async def call(
         self,
-        method: Rpc[RequestT, ResponseT],
+        method: Method[RequestT, ResponseT],
         request: RequestT,
         within_ms: int = CALL_MS,
         *,
@@ -171,63 +171,65 @@ class ClientContext:
         after the errors that ``should_retry`` accepts, and is counted and audited once. Without `retry`, `on_routed`
         is called when the waits for quotas and metadata are over, right before the request is handled or forwarded.
         """
-        name, quotas = method.name, self.calls.quotas
-        assert self._grant is None or name in self._grant.methods, f"the grant does not cover {name}"
+        quotas = self.calls.quotas
+        assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         context = CallContext.starting(max(within_ms, 1), self.caller, wait_for_leader=patient)
         principal = self.quota_principal if quotas.active and self.has_quota else None
         if principal is not None:
-            await quotas.until_admitted(principal, name, request.ByteSize())
+            await quotas.until_admitted(principal, method, request.ByteSize())
         call = (
             self._retry(method, request, context, group)
             if retry
-            else self._attempt(name, request, context, group, on_routed)
+            else self._attempt(method, request, context, group, on_routed)
         )
         activity = self.activity
         source = None if activity is None else activity.begin(request)
         try:
-            response: ResponseT = await self.audited(method, request, call)
+            response = await self.audited(method, request, call)
             if activity is not None:
                 activity.responded(source, response)
         except RaftmqError as error:
-            self.counts.add(name, error.reason)
+            self.counts.add(method.path, error.reason)
             if isinstance(error, UnknownQueueGroup):
                 self._deny_hidden_group(request)
             raise
         finally:
             if activity is not None:
                 activity.end(source)
-        self.counts.add(name, "OK")
+        self.counts.add(method.path, "OK")
         if principal is not None:
-            quotas.answered(principal, name, response.ByteSize())
-            await quotas.wait_for_quota(principal, name)
+            quotas.answered(principal, method, response.ByteSize())
+            await quotas.wait_for_quota(principal, method)
         return response
 
-    def audited(self, method: Rpc[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
+    def audited(self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
         """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""
         authorizer = self.calls.authorizer
-        if authorizer is None or method.name not in authorizer.administrative:
+        if authorizer is None or not method.is_administrative:
             return operation
         caller = self.caller if self._grant is None else self._elevated_from
-        return authorizer.noted(method.name, request, caller, operation)
+        return authorizer.noted(method, request, caller, operation)
 
     def _attempt(
         self,
-        name: str,
-        request: Any,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
         context: CallContext,
         group: GroupId | None,
         on_routed: Callable[[], None] | None = None,
-    ) -> Awaitable[Any]:
-        call = self.calls.call(name, request, context, on_routed)
+    ) -> Awaitable[ResponseT]:
+        call = self.calls.call(method, request, context, on_routed)
         if group is None:
             return call
         assert self._leaders is not None, "a context whose calls name a group watches the leaders"
         return self._leaders.unless_replaced(group, call)
 
-    async def _retry(self, method: Rpc[Any, Any], request: Any, context: CallContext, group: GroupId | None) -> Any:
+    async def _retry(
+        self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, group: GroupId | None
+    ) -> ResponseT:
         while True:
             try:
-                return await self._attempt(method.name, request, context.narrowed(CALL_MS), group)
+                return await self._attempt(method, request, context.narrowed(CALL_MS), group)
             except RaftmqError as error:
                 if not should_retry(method, error) or self.is_closing or context.remaining_ms < RETRY_MIN_S * 1000:
                     raise

@@ -17,18 +17,16 @@ A few operations have no broker method, and use the node's state directly. Each 
 
 from __future__ import annotations
 
-from typing import Any
-
-from raftmq.node.broker import rpc_methods
-from raftmq.node.broker.rpc_methods import Rpc
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 
 
 class Grant:
     """The broker methods that a front end may call with the node's permissions, instead of the client's, for one
     purpose."""
 
-    def __init__(self, *methods: Rpc[Any, Any]) -> None:
-        self.methods = frozenset(method.name for method in methods)
+    def __init__(self, *methods: AnyMethod) -> None:
+        self.methods = frozenset(methods)
 
 
 AMQP_DURABLE_QUEUE = Grant(

@@ -165,10 +165,10 @@ async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
     waits_ms: list[int] = []
     to_partition = client._router.to_partition
 
-    def noting(topic: str, number: int, select: Any, request: Any, **options: Any) -> Any:
+    def noting(topic: str, number: int, method: Any, request: Any, **options: Any) -> Any:
         if hasattr(request, "max_wait"):
             waits_ms.append(request.max_wait.ToMilliseconds())
-        return to_partition(topic, number, select, request, **options)
+        return to_partition(topic, number, method, request, **options)
 
     monkeypatch.setattr(client._router, "to_partition", noting)
     async with AsyncExitStack() as stack:

@@ -71,7 +71,7 @@ class Settled(Partition):
         self.rejection: InvalidArgument | None = None
         self.is_last_attempt = False
 
-    async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
         match request:
             case queue_pb2.RetryRequest():
                 self.retried.append(request.error)
@@ -80,7 +80,7 @@ class Settled(Partition):
                 if self.rejection is not None:
                     raise self.rejection
                 self.parked.append(request.reason)
-        return await super().to_partition(topic, partition, select, request, **more)
+        return await super().to_partition(topic, partition, method, request, **more)
 
 
 async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], messages: int = 1) -> None:

@@ -24,8 +24,8 @@ SILENT = ("orders", 1)
 class Both(Coordinator):
     """Assigns two partitions."""
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
-        answer = await super().once(select, request, timeout_ms=timeout_ms)
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+        answer = await super().once(method, request, timeout_ms=timeout_ms)
         if isinstance(answer, groups_pb2.FetchOffsetsResponse):
             answer.offsets.add(topic="orders", partition=1)
         return answer

@@ -25,13 +25,13 @@ class Answering(Partition):
         """Of the next poll that acknowledges something."""
         self._is_earlier = is_earlier
 
-    async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
         acks = list(getattr(request, "acks", ()))
         self.calls.append(f"{type(request).__name__.removesuffix('Request')} {len(acks)}")
         if acks and self.failure is not None:
             failure, self.failure = self.failure, None
             raise failure
-        answer = await super().to_partition(topic, partition, select, request, **more)
+        answer = await super().to_partition(topic, partition, method, request, **more)
         if acks and not self._is_earlier:
             self.acked += acks
             answer.acked.SetInParent()
@@ -80,10 +80,10 @@ class SlowToSettle(Partition):
         super().__init__(messages)
         self.settles = asyncio.Event()
 
-    async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
         if isinstance(request, queue_pb2.AckRequest):
             await self.settles.wait()
-        return await super().to_partition(topic, partition, select, request, **more)
+        return await super().to_partition(topic, partition, method, request, **more)
 
 
 async def test_the_next_message_does_not_wait_until_the_last_one_is_acknowledged() -> None:
@@ -109,10 +109,10 @@ async def test_the_next_message_does_not_wait_until_the_last_one_is_acknowledged
 async def test_a_refused_acknowledgement_is_logged_and_ends_like_others(caplog: pytest.LogCaptureFixture) -> None:
     partition, stop = Partition(1), asyncio.Event()
 
-    async def to_partition(topic: str, _: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
         if isinstance(request, queue_pb2.AckRequest):
             raise RaftmqError("its lease is over")
-        return await Partition.to_partition(partition, topic, 0, select, request, **more)
+        return await Partition.to_partition(partition, topic, 0, method, request, **more)
 
     partition.to_partition = to_partition  # type: ignore[method-assign]
 
@@ -183,13 +183,13 @@ class Distant(Answering):
         super().__init__(messages)
         self.polls_in_flight = 0
 
-    async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
         is_poll = isinstance(request, queue_pb2.ReceiveRequest)
         self.polls_in_flight += is_poll
         try:
             for _ in range(20):
                 await asyncio.sleep(0)
-            return await super().to_partition(topic, partition, select, request, **more)
+            return await super().to_partition(topic, partition, method, request, **more)
         finally:
             self.polls_in_flight -= is_poll
 
@@ -214,10 +214,10 @@ async def test_a_large_prefetch_limit_is_leased_in_halves_while_handlers_run(mon
 async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
     partition, stop, respond = Answering(300), asyncio.Event(), asyncio.Event()
 
-    async def to_partition(topic: str, _: int, select: Any, request: Any, **more: object) -> Any:
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
         if isinstance(request, queue_pb2.ReceiveRequest) and not partition.ready:
             await respond.wait()
-        return await Answering.to_partition(partition, topic, 0, select, request, **more)
+        return await Answering.to_partition(partition, topic, 0, method, request, **more)
 
     async def handle(_: QueueMessage) -> None:
         pass
@@ -234,8 +234,8 @@ async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
 async def test_only_the_rejected_messages_of_a_batch_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     partition = Partition(6)
 
-    async def to_partition(topic: str, _: int, select: Any, request: Any, **more: object) -> Any:
-        response = await Partition.to_partition(partition, topic, 0, select, request, **more)
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
+        response = await Partition.to_partition(partition, topic, 0, method, request, **more)
         if isinstance(request, queue_pb2.AckRequest) and b"4" in request.tokens:
             error = grpc_status.to_message(LeaseExpired("the lease has ended"))
             response.failures.add(position=list(request.tokens).index(b"4"), error=error)

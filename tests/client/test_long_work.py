@@ -20,13 +20,13 @@ pytestmark = pytest.mark.usefixtures("records")
 class Patient(Coordinator):
     """Says what is committed to anybody, and takes commits of nobody in particular while it has no members."""
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.HeartbeatRequest) and request.leave:
             self.joined.clear()
             return groups_pb2.HeartbeatResponse()
         if isinstance(request, groups_pb2.CommitOffsetsRequest) and not request.member_id and self.joined:
             raise GroupNotEmpty("it has members")
-        return await super().once(select, request, timeout_ms=timeout_ms)
+        return await super().once(method, request, timeout_ms=timeout_ms)
 
 
 @pytest.fixture
@@ -79,10 +79,10 @@ async def test_on_assigned_is_not_called_for_a_partition_that_is_lost_again_whil
     clock: LoopClock,
 ) -> None:
     class ExpelsTwice(Patient):
-        async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+        async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
             if isinstance(request, groups_pb2.CommitOffsetsRequest) and len(self.joined) == 2:
                 self.expel_all()
-            return await super().once(select, request, timeout_ms=timeout_ms)
+            return await super().once(method, request, timeout_ms=timeout_ms)
 
     coordinator, assignments = ExpelsTwice(), []
     member = member_of(coordinator)

@@ -23,7 +23,7 @@ class Coordinator(CoordinatorCalls):
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")
         self.members: list[str] = []
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         self.members.append(request.member_id)
         is_first = len(self.members) == 1
         if is_first or request.member_epoch:
@@ -69,7 +69,7 @@ class Silent(CoordinatorCalls):
         self.asked: list[tuple[str, int]] = []
         self.is_silent = asyncio.Event()
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         self.asked.append((request.member_id, request.member_epoch))
         if len(self.asked) in (2, 4):
             self.is_silent.set()
@@ -109,7 +109,7 @@ class Joining(CoordinatorCalls):
         self.is_asked, self.may_answer = asyncio.Event(), asyncio.Event()
         self.members: set[str] = set()
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if request.leave:
             self.members.remove(request.member_id)
         else:

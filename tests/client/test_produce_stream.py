@@ -175,7 +175,7 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Fak
     gate = asyncio.Event()
     cluster.script("streamed", Fault(gate=gate))
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
-    stream = ProduceStream(lambda: channel.broker.ProduceStream(None), never)
+    stream = ProduceStream(channel._open_stream, never)
     with pytest.raises(errors.DeadlineExceeded) as caught:
         await stream.produce(request(b"late"), timeout_ms=1)
     waiting = asyncio.ensure_future(stream.produce(request(b"gone"), timeout_ms=90_000))
@@ -338,7 +338,7 @@ async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: FakeCl
     cluster.create("t")
     cluster.script("streamed", Fault(gate=asyncio.Event()))
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
-    stream = ProduceStream(lambda: channel.broker.ProduceStream(None), never)
+    stream = ProduceStream(channel._open_stream, never)
     held = asyncio.ensure_future(stream.produce(request(b"held"), timeout_ms=90_000))
     await cluster.called("streamed", 1)
     await stream.close()
@@ -352,7 +352,7 @@ async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: FakeCl
 
 async def test_a_stream_that_is_closed_before_it_was_opened_leaves_nobody_waiting(cluster: FakeCluster) -> None:
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
-    stream = ProduceStream(lambda: channel.broker.ProduceStream(None), never)
+    stream = ProduceStream(channel._open_stream, never)
     waiting = asyncio.ensure_future(stream.produce(request(b"?"), timeout_ms=90_000))
     await asyncio.sleep(0)
     await stream.close()
@@ -378,7 +378,7 @@ async def test_a_failed_write_does_not_hide_why_the_node_ended_the_stream() -> N
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("raftmq.v1.Broker", handlers),))
     channel = NodeChannel(Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0")))
     await server.start()
-    stream = ProduceStream(lambda: channel.broker.ProduceStream(None), translate)
+    stream = ProduceStream(channel._open_stream, translate)
     try:
         for _ in range(30):
             failures = await asyncio.gather(*(begin(stream, at) for at in range(100)), return_exceptions=True)

@@ -58,10 +58,10 @@ async def test_who_could_not_get_ready_is_asked_once_more() -> None:
 class Fresh(Coordinator):
     """Nothing is committed yet."""
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             return groups_pb2.FetchOffsetsResponse()
-        return await super().once(select, request, timeout_ms=timeout_ms)
+        return await super().once(method, request, timeout_ms=timeout_ms)
 
 
 async def test_where_a_group_begins_is_committed_before_it_is_given_anything(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,13 +104,13 @@ class Late(Coordinator):
         self.committed = 7
         self.is_late = True
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest) and self.is_late:
             return groups_pb2.FetchOffsetsResponse()
         if isinstance(request, groups_pb2.CommitOffsetsRequest) and request.offsets[0].offset < self.committed:
             self.is_late = False
             raise PreconditionFailed("only a reset goes back", metadata={"committed_offset": str(self.committed)})
-        return await super().once(select, request, timeout_ms=timeout_ms)
+        return await super().once(method, request, timeout_ms=timeout_ms)
 
 
 async def test_who_is_told_late_where_the_group_begins_begins_there(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,7 @@ class Sharing(Coordinator):
         super().__init__()
         self.is_taken_back, self.is_free = asyncio.Event(), asyncio.Event()
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             await self.is_taken_back.wait()
             offsets = [groups_pb2.CommittedOffset(topic="orders", partition=number) for number in BOTH]

@@ -143,7 +143,7 @@ class SlowRouter:
         self._answers = list(answers)
         self._given: dict[str, queue_pb2.ReceiveResponse] = {}
 
-    async def to_partition(self, _topic: str, _partition: int, select: Any, request: Any, **_: object) -> Any:
+    async def to_partition(self, _topic: str, _partition: int, method: Any, request: Any, **_: object) -> Any:
         if isinstance(request, queue_pb2.ReleaseRequest):
             self.given_back += request.tokens
             return queue_pb2.ReleaseResponse()
@@ -286,9 +286,9 @@ async def test_a_message_whose_end_the_program_has_set_is_not_extended_for_it(cl
     router, asked = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000)), list[Any]()
     router.way_back_s, others = 0, router.to_partition
 
-    async def to_partition(topic: str, partition: int, select: Any, request: Any, **_: object) -> Any:
+    async def to_partition(topic: str, partition: int, method: Any, request: Any, **_: object) -> Any:
         if not isinstance(request, queue_pb2.ExtendRequest):
-            return await others(topic, partition, select, request)
+            return await others(topic, partition, method, request)
         asked.append(request)
         return queue_pb2.ExtendResponse(lease=request.lease)
 

@@ -20,7 +20,7 @@ from raftmq.client._net.connection import Address, Load, NodeChannel
 from raftmq.client._net.connection_monitor import MOST_MS, SMALL_BYTES, ThroughputEstimator
 from raftmq.client._net.router import Router
 from raftmq.client.types import Isolation
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import Outcome
 from raftmq.v1 import broker_pb2, types_pb2
@@ -56,13 +56,13 @@ async def channel(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)
+    await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
     monkeypatch.setattr(connection_monitor, "PROBE_TIMEOUT_S", 0.05)
     relay.backward.clear()
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0)
     polls = [
-        channel.call(channel.broker.Fetch, fetch, timeout_ms=60_000),
-        channel.call(channel.broker.Fetch, fetch, timeout_ms=60_000, load=Load(received=MIB)),
+        channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000),
+        channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000, load=Load(received=MIB)),
         channel.produce(broker_pb2.ProduceRequest(topic="t"), timeout_ms=60_000),
     ]
     told = await asyncio.gather(*polls, return_exceptions=True)
@@ -72,7 +72,7 @@ async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     assert channel.avoided
     monkeypatch.undo()
     relay.backward.set()
-    await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)
+    await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
 
 
 async def test_who_answers_something_small_is_only_busy(
@@ -80,7 +80,7 @@ async def test_who_answers_something_small_is_only_busy(
 ) -> None:
     gate = asyncio.Event()
     cluster.script("GetMetadata", Fault(gate=gate))
-    call = asyncio.ensure_future(channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000))
+    call = asyncio.ensure_future(channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000))
     await relay.until(lambda: relay.connections > 3)  # the call's own, and one for each time that it was asked
     assert not call.done()
     gate.set()
@@ -88,12 +88,12 @@ async def test_who_answers_something_small_is_only_busy(
 
 
 async def test_what_is_large_has_more_time_than_the_node(cluster: FakeCluster, channel: NodeChannel) -> None:
-    await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)  # connected
+    await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)  # connected
     gate = asyncio.Event()
     cluster.script("GetMetadata", *[Fault(gate=gate)] * 3)
 
     async def ask(load: Load) -> None:
-        await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=20, load=load)
+        await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=20, load=load)
 
     large = asyncio.ensure_future(ask(Load(received=MIB)))
     for other in (Load(sent=MIB, limit_ms=20), Load(sent=MIB, limit_ms=10)):
@@ -110,14 +110,12 @@ async def test_very_many_calls_are_spread_over_several_connections(
     monkeypatch.setattr(connection, "CALLS_MAX", 10)
     gate = asyncio.Event()
     cluster.script("GetMetadata", *[Fault(gate=gate)] * 25)
-    polls = [
-        asyncio.ensure_future(channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)) for _ in range(25)
-    ]
+    polls = [asyncio.ensure_future(channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)) for _ in range(25)]
     await cluster.called("GetMetadata", 25)
     assert relay.connections == 3
     gate.set()
     await asyncio.gather(*polls)
-    await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)
+    await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
     assert relay.connections == 3
 
 

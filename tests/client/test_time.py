@@ -18,6 +18,7 @@ from raftmq.client._net import router
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client.retry import RetryCheck, may_retry_read, may_retry_write
+from raftmq.common import rpc_methods
 from raftmq.errors import RaftmqError
 from raftmq.v1 import broker_pb2
 from tests.client.conftest import QUICK
@@ -158,7 +159,7 @@ def silent() -> Iterator[Address]:
 async def test_connecting_is_part_of_the_time_of_a_call(silent: Address) -> None:
     channel = NodeChannel(silent)
     with pytest.raises(errors.Unavailable, match="within 1 ms"):
-        await channel.call(channel.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=1)
+        await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=1)
     await channel.close()
 
 

@@ -12,6 +12,7 @@ import pytest
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.common import rpc_methods
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.testing.history import cluster_launcher
@@ -124,4 +125,4 @@ async def _dismiss(client: raftmq.Client, group: str) -> None:
         leave = groups_pb2.HeartbeatRequest(
             group=group, member_id=member.member_id, member_epoch=described.epoch, leave=True
         )
-        await calls.call(lambda node: node.groups.Heartbeat, leave, timeout_ms=1_000 * EMPTIED_SECONDS)
+        await calls.call(rpc_methods.HEARTBEAT, leave, timeout_ms=1_000 * EMPTIED_SECONDS)

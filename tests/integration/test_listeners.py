@@ -34,12 +34,12 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import AccessKey
 from raftmq.common.ids import NodeId
+from raftmq.common.rpc import full_name, services
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.amqp import methods as amqp
 from raftmq.protocols.kafka.api_keys import ApiKey

@@ -22,6 +22,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
@@ -173,7 +174,7 @@ async def _refused(client: raftmq.Client, topic: str, error: type[RaftmqError]) 
     """One more request is rejected as exceeding the limit."""
     node = client._router.metadata.channels()[0]
     try:
-        await node.call(node.broker.Produce, _one_record(topic), timeout_ms=60_000)
+        await node.call(rpc_methods.PRODUCE, _one_record(topic), timeout_ms=60_000)
     except error:
         return True
     except QueueFull:

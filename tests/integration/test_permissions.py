@@ -6,7 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,16 +21,16 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.access_rules import OPERATIONS, RESOURCES, AccessRule
 from raftmq.common.auth.audit import FILE
+from raftmq.common.rpc import Need, full_name, services
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import dump, load
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, UnknownTopic
-from raftmq.node.broker.dispatch.method_table import full_name, services
-from raftmq.node.broker.security.authorizer import NEEDS, Need
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
 from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
 from tests.statuses import error_of
+from tests.support import rpc
 from tests.support.broker.authorizer import fill
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -104,7 +104,7 @@ def _request(method: str) -> Any:
         request.subscription.MergeFrom(broker_pb2.Subscription(topic="walked", partition=0, offset=0))
     elif method == "Queue.Work":
         request.subscription.MergeFrom(queue_pb2.ReceiveRequest(topic="walked", group="walked"))
-    for need in NEEDS[method] or ():
+    for need in rpc.METHODS[method].needs:
         if need.field and need.unless is None:
             fill(request, need.field, "walked")
     return request
@@ -151,7 +151,7 @@ STREAMS = {"Broker.ProduceStream": "write", "Broker.Subscribe": "read", "Queue.W
 """What each message of them needs."""
 
 
-def _missing(needs: tuple[Need, ...]) -> Iterator[str]:
+def _missing(needs: Iterable[Need]) -> Iterator[str]:
     for need in needs:
         if need.unless is None and need.field not in ("binding.exchange",):
             yield (need.operation.name or "").lower()
@@ -168,7 +168,7 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
     channels = {user: closed.channel(user) for user in ("outsider", "everything", *WITHOUT.values())}
 
     async def wrong(method: str) -> list[str]:
-        needs = NEEDS[method]
+        needs = None if method == "Access.Login" else rpc.METHODS[method].needs
         found = []
         if _is_rejection(error := await _error(channels["everything"], method)):
             found.append(f"{method} refuses who may do everything: {error}")

@@ -9,6 +9,7 @@ import pytest
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
+from raftmq.common import rpc_methods
 from raftmq.errors import MessageTooLarge, Outcome, OverflowDropped, QueueFull, QuotaExceeded
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.integration.workload import until
@@ -26,7 +27,7 @@ async def _send(
     record = types_pb2.Record(value=b"x" * 100, priority=priority)
     request = broker_pb2.ProduceRequest(topic=topic, partition=0, message_id=name, records=[record] * records)
     node = client._router.metadata.channels()[0]
-    answer: broker_pb2.ProduceResponse = await node.call(node.broker.Produce, request, timeout_ms=TIMEOUT_MS)
+    answer: broker_pb2.ProduceResponse = await node.call(rpc_methods.PRODUCE, request, timeout_ms=TIMEOUT_MS)
     return answer.receipt
 
 
@@ -188,7 +189,7 @@ async def _alter(client: raftmq.Client, topic: str = TOPIC, **settings: Any) -> 
 
     async def known() -> bool:
         nodes = client._router.metadata.channels()
-        answers = [await node.call(node.broker.GetMetadata, request, timeout_ms=TIMEOUT_MS) for node in nodes]
+        answers = [await node.call(rpc_methods.GET_METADATA, request, timeout_ms=TIMEOUT_MS) for node in nodes]
         return len(nodes) == 3 and all(answer.topics[0].version >= newest for answer in answers)
 
     await until(known)

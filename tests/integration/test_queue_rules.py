@@ -17,6 +17,7 @@ from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueSettings
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import NewRecord
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, QueueFull, QueuePaused, Unavailable
 from raftmq.v1 import broker_pb2, monitoring_pb2, queue_pb2, types_pb2
@@ -176,7 +177,7 @@ async def a_breaker_opens_and_shows_and_lets_one_try(client: Client, cluster: Lo
     async def listed_as_open() -> int:
         request = monitoring_pb2.ListQueueActivityRequest(name_contains=name)
         answer = await client._router.to_any(
-            lambda node: node.monitoring.ListQueueActivity, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read
+            rpc_methods.LIST_QUEUE_ACTIVITY, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read
         )
         return sum(queue.open_breakers for queue in answer.queues)
 
@@ -389,7 +390,7 @@ async def who_produces_waits_for_a_group_that_is_too_far_behind(client: Client) 
         """One request, once."""
         request = broker_pb2.ProduceRequest(topic=name, partition=0, records=[types_pb2.Record(value=text)])
         answer: broker_pb2.ProduceResponse = await client._router.to_partition(
-            name, 0, lambda node: node.broker.Produce, request, timeout_ms=TIMEOUT_MS
+            name, 0, rpc_methods.PRODUCE, request, timeout_ms=TIMEOUT_MS
         )
         return answer.receipt
 

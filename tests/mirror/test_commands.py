@@ -14,6 +14,7 @@ import pytest_asyncio
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.config import load
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.offset_sync import OffsetCopier
@@ -147,7 +148,7 @@ async def test_a_group_that_moves_back_in_the_source_moves_back_in_the_copy(clus
     for offset in (3, 1):
         offsets = [groups_pb2.OffsetToCommit(topic="events", offset=offset)]
         request = groups_pb2.CommitOffsetsRequest(group="replay", offsets=offsets, rewind=True)
-        await destination.write(lambda node: node.groups.CommitOffsets, request)
+        await destination.write(rpc_methods.COMMIT_OFFSETS, request)
         await copier.copy({(copy, 0): 3}, topic_ids)
         assert (await client.groups.committed(PREFIX + "replay"))[copy, 0].offset == offset
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 import pytest
 
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.core.partition.mirror import NO_MIRROR
@@ -28,7 +29,7 @@ SOURCE = "another cluster"
 
 async def demote(client: Client, epoch: int = 1, source: str = SOURCE) -> None:
     request = mirrors_pb2.DemoteTopicRequest(topic=TOPIC, mirror_source=source, epoch=epoch)
-    await Destination(client).read(lambda node: node.mirrors.DemoteTopic, request)
+    await Destination(client).read(rpc_methods.DEMOTE_TOPIC, request)
 
 
 async def copy(client: Client, offset: int) -> None:
@@ -58,7 +59,7 @@ def test_the_leader_rejects_writes_that_stale_metadata_admits(monkeypatch: pytes
             await write(client, b"batch")
         plain = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[{"value": b"plain"}])
         with pytest.raises(TopicReadOnly):
-            await Destination(client).write(lambda node: node.broker.Produce, plain)
+            await Destination(client).write(rpc_methods.PRODUCE, plain)
         await copy(client, 1)
         assert await read(client, TOPIC) == [(0, b"own"), (1, b"1")]
 
@@ -84,12 +85,12 @@ def test_a_transaction_without_records_leaves_no_marker_after_the_demotion() -> 
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         cluster, begin = Destination(client), transactions_pb2.BeginTransactionRequest(id="till")
-        begun = await cluster.write(lambda node: node.transactions.BeginTransaction, begin)
+        begun = await cluster.write(rpc_methods.BEGIN_TRANSACTION, begin)
         transaction = {"id": "till", "producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
         enlist = transactions_pb2.EnlistRequest(transaction=transaction, partitions=[{"topic": TOPIC}])
-        await cluster.write(lambda node: node.transactions.Enlist, enlist)
+        await cluster.write(rpc_methods.ENLIST, enlist)
         await demote(client)
-        await cluster.read(lambda node: node.transactions.BeginTransaction, begin)  # aborts the first one
+        await cluster.read(rpc_methods.BEGIN_TRANSACTION, begin)  # aborts the first one
         await asyncio.sleep(5)
         await copy(client, 0)
 
@@ -106,7 +107,7 @@ def test_outdated_requests_are_rejected() -> None:
             await demote(client, source=PENDING + SOURCE)
         replacing = mirrors_pb2.ReplaceTopicRequest(topic=TOPIC, mirror_source=SOURCE, epoch=1, partitions=1)
         with pytest.raises(PreconditionFailed, match="no pending failback"):
-            await Destination(client).write(lambda node: node.mirrors.ReplaceTopic, replacing)
+            await Destination(client).write(rpc_methods.REPLACE_TOPIC, replacing)
         with pytest.raises(MirrorFenced, match="another source"):
             await Destination(client).append(pending, 0, next(pack(records_at(0), 0)), 1)
         await Destination(client).promote(TOPIC)

@@ -11,6 +11,7 @@ from itertools import pairwise
 import pytest
 
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.mirrored_batch import check_mirrored
@@ -76,16 +77,16 @@ def test_only_the_mirror_writes_until_the_promotion_and_never_after_it() -> None
         with pytest.raises(TopicReadOnly):
             await write(client, b"early", topic=COPY)
         begin = transactions_pb2.BeginTransactionRequest(id="till")
-        begun = await destination.write(lambda node: node.transactions.BeginTransaction, begin)
+        begun = await destination.write(rpc_methods.BEGIN_TRANSACTION, begin)
         transaction = {"id": "till", "producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
         enlist = transactions_pb2.EnlistRequest(transaction=transaction, partitions=[{"topic": COPY}])
         with pytest.raises(TopicReadOnly):
-            await destination.write(lambda node: node.transactions.Enlist, enlist)
+            await destination.write(rpc_methods.ENLIST, enlist)
         await destination.report(topic, 0, 10, {})
         assert (await describe_topics(destination, [COPY]))[0].lag == 7
 
         fence = mirrors_pb2.FenceMirrorRequest(topic=COPY, partition=0)
-        await destination.write(lambda node: node.mirrors.FenceMirror, fence)
+        await destination.write(rpc_methods.FENCE_MIRROR, fence)
         with pytest.raises(MirrorFenced, match="being promoted"):
             await destination.append(topic, 0, Append(3, 4), 4)
         await destination.promote(COPY)

@@ -14,6 +14,7 @@ import pytest_asyncio
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.config import load
 from raftmq.core.records.header_signatures import AMQP_SEAL
 from raftmq.errors import PermissionDenied
@@ -70,7 +71,7 @@ async def sides(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[
 
 async def sign(client: Client, record: types_pb2.Record) -> bytes:
     request = mirrors_pb2.SignRecordsRequest(records=[record], seals=[{"name": AMQP_SEAL}])
-    return (await Connection(client).read(lambda node: node.mirrors.SignRecords, request)).seals[0].value
+    return (await Connection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
 
 
 async def test_valid_seals_are_renewed_and_forged_ones_are_not(sides: list[Side]) -> None:

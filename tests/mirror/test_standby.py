@@ -16,6 +16,7 @@ import pytest_asyncio
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
+from raftmq.common import rpc_methods
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.mirror import state_catalog
 from raftmq.mirror.batch_builder import pack
@@ -82,7 +83,7 @@ async def test_publishes_reach_their_queue_after_a_failover_and_a_failback(pair:
     await east.queues.set_group(ORDERS, "work", QueueSettings(dead_letter_exchange="live~z-unrouted"))
     await east.policies.set("limit", ".*", {"max-length": 10}, vhost=VHOST)
     quorum = admin_pb2.AlterVirtualHostRequest(name=VHOST, default_queue_type="quorum")
-    await Connection(east).write(lambda node: node.admin.AlterVirtualHost, quorum)
+    await Connection(east).write(rpc_methods.ALTER_VIRTUAL_HOST, quorum)
     wanted = await exported(east)
     for count, (source, standby) in enumerate([(east, west), (west, east)], 1):
         async with mirroring(source, standby):
@@ -171,18 +172,16 @@ async def test_acls_and_quotas_are_copied_only_on_request(pair: Pair) -> None:
     east, kinds = Connection(pair.east), (Kind.ACLS, Kind.QUOTAS)
     read, write = rules_pb2.ACCESS_OPERATION_READ, rules_pb2.ACCESS_OPERATION_WRITE
     rule = {"user": "shop", "resource": rules_pb2.RESOURCE_KIND_TOPIC, "name": "*"}
-    await east.write(
-        lambda node: node.access.AddRules, rules_pb2.AddRulesRequest(rules=[{**rule, "allow": [read, write]}])
-    )
+    await east.write(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[{**rule, "allow": [read, write]}]))
     quota = admin_pb2.SetQuotaRequest(quota={"client_id": "shop", "requests_per_s": 5})
-    await east.write(lambda node: node.admin.SetQuota, quota)
+    await east.write(rpc_methods.SET_QUOTA, quota)
     async with mirroring(pair.east, pair.west):
         assert await differences(pair.west, ORDERS) == []
     assert [(await exported(pair.west, kinds))[kind] for kind in kinds] == [{}, {}]
     async with mirroring(pair.east, pair.west, include=kinds):
         assert await differences(pair.west, ORDERS) == []
         revoked = rules_pb2.RemoveRulesRequest(rules=[{**rule, "allow": [write]}])
-        await east.write(lambda node: node.access.RemoveRules, revoked)
+        await east.write(rpc_methods.REMOVE_RULES, revoked)
         assert await differences(pair.west, ORDERS) == []
     assert await exported(pair.west, kinds) == await exported(pair.east, kinds)
 

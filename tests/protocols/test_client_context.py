@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from raftmq import errors, protocols
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE, Caller
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.protocols import client_context, privileged_calls
 from raftmq.protocols.client_context import ClientContext
@@ -27,7 +27,7 @@ class FakeBroker:
     def __init__(self, *failures: errors.RaftmqError) -> None:
         self._failures = list(failures)
         self.quotas = SimpleNamespace(active=False)
-        self.authorizer, self.administrative = self, {rpc_methods.CREATE_TOPIC.name}
+        self.authorizer = self
         self.callers: list[Caller] = []
         self.audited: list[Caller] = []
         self.counted: list[str] = []

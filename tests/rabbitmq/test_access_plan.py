@@ -11,17 +11,19 @@ from typing import Any
 import pytest
 
 from raftmq.cli.commands.rabbitmq.vhost_selection import earlier_import
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource, Rule, with_rules
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.scram import MECHANISMS, ClientExchange
+from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import acls, feature_gates, users
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.errors import RaftmqError, Unauthenticated
-from raftmq.node.broker.security.authorizer import Authorizer, full_name
+from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.amqp import permissions
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
@@ -47,15 +49,15 @@ class Access:
         self.permissions = Permissions((), lambda: image.rules)
         self._authorizer = Authorizer(self.permissions, image=lambda: image)
 
-    def may(self, method: str, request: Any) -> bool:
+    def may(self, method: AnyMethod, request: Any) -> bool:
         try:
-            self._authorizer.check(method if method.startswith("/") else full_name(method), request, ANN)
+            self._authorizer.check(method, request, ANN)
         except RaftmqError:
             return False
         return True
 
     def has(self, needed: permissions.Permission) -> bool:
-        return self.may(needed.method.name, needed.request)
+        return self.may(needed.method, needed.request)
 
     def actions(self, vhost: VirtualHost, name: str, other: str) -> dict[str, bool]:
         key, binding = vhost.broker_name(name), {"topic": vhost.broker_name(other)}
@@ -65,8 +67,8 @@ class Access:
             "consume": self.has(permissions.to_read(key)),
             "publish": self.has(permissions.to_publish(key)),
             "send": self.has(permissions.to_write(key)),
-            "bind": self.may("Exchanges.Bind", exchanges_pb2.BindRequest(exchange=key, binding=binding)),
-            "unbind": self.may("Exchanges.Unbind", exchanges_pb2.UnbindRequest(exchange=key, binding=binding)),
+            "bind": self.may(rpc_methods.BIND, exchanges_pb2.BindRequest(exchange=key, binding=binding)),
+            "unbind": self.may(rpc_methods.UNBIND, exchanges_pb2.UnbindRequest(exchange=key, binding=binding)),
         }
 
 
@@ -171,7 +173,7 @@ def test_full_access_in_one_virtual_host_gives_no_control_of_queues_in_another()
     assert not Access(both).has(purge)
     assert [what for what, _ in both.left_out] == ["permissions to purge queues"]
     forced = exchanges_pb2.DeleteExchangeRequest(name="events", force=True)
-    assert Access(both).may("Exchanges.DeleteExchange", forced)
+    assert Access(both).may(rpc_methods.DELETE_EXCHANGE, forced)
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,10 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.common.rpc import AnyMethod
+from raftmq.common.rpc_methods import DESCRIBE_CLUSTER
 from raftmq.core.metadata.feature_gates import NEW_CLUSTER
 from raftmq.errors import PermissionDenied
-from raftmq.node.broker.rpc_methods import DESCRIBE_CLUSTER, Rpc
 from raftmq.server.definitions.apply import State, apply_resources
 from raftmq.server.definitions.resource_loader import load_resources
 from raftmq.v1 import cluster_pb2
@@ -29,10 +30,8 @@ def _group() -> None:
 
 
 class _Calls(ClientPart):
-    async def call(self, method: Rpc[Any, Any], request: Any) -> Any:
-        service, _, name = method.name.removeprefix("/raftmq.v1.").partition("/")
-        send = self._read if name.startswith(("List", "Describe")) else self._write
-        return await send(lambda node: getattr(getattr(node, service.lower()), name), request, DEFAULT_TIMEOUT_MS)
+    async def call(self, method: AnyMethod, request: Any) -> Any:
+        return await (self._read if method.reads else self._write)(method, request, DEFAULT_TIMEOUT_MS)
 
 
 @app.command()

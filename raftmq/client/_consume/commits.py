@@ -18,7 +18,7 @@ from raftmq.client._net.router import Router
 from raftmq.client.consumer import list_offsets
 from raftmq.client.retry import OutcomeTracker
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, PartitionOffsets
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import (
     FencedMember,
     GroupNotEmpty,
@@ -349,9 +349,7 @@ class Commits:
             member_epoch=self._membership.epoch,
         )
         with self._reporting_eviction(request.member_id):
-            response = await self._calls.call(
-                lambda node: node.groups.FetchOffsets, request, timeout_ms=self._timeout_ms
-            )
+            response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=self._timeout_ms)
         for partition in partitions:
             self.committed.pop(partition, None)
         for committed in response.offsets:
@@ -429,7 +427,7 @@ class Commits:
         if not uncommitted:
             return
         request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
-        response = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=AFTERWARDS_MS)
+        response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=AFTERWARDS_MS)
         found = {(one.topic, one.partition): one.offset for one in response.offsets}
         done = {one.key: one.settled for one in uncommitted if found.get(one.key, -1) == one.committed}
         if done:
@@ -513,7 +511,7 @@ async def _commit_as_readers(
     calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     request = groups_pb2.DescribeConsumerGroupRequest(group=calls.group, without_lag=True)
-    group = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
+    group = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
     readers = {(described.topic, described.partition): described.member_id for described in group.partitions}
     read = {topic for member in group.members for topic in member.topics}
     beside = _of_each(metadata, offsets)
@@ -590,7 +588,7 @@ async def _send_commit(
     calls: CoordinatorCalls, request: groups_pb2.CommitOffsetsRequest, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     doubt = OutcomeTracker()
-    response = await calls.call(lambda node: node.groups.CommitOffsets, request, timeout_ms=timeout_ms, doubt=doubt)
+    response = await calls.call(rpc_methods.COMMIT_OFFSETS, request, timeout_ms=timeout_ms, doubt=doubt)
     return {
         (offset.topic, offset.partition): doubt.of(grpc_status.from_message(offset.error))
         for offset in response.refused

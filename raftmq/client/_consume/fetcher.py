@@ -17,6 +17,7 @@ from raftmq.client._net.protobuf_conversion import checked, in_range
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read, past_quotas
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
+from raftmq.common import rpc_methods
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.core.records.column_decoder import decode_columns
 from raftmq.core.records.log_entry import crc32c
@@ -238,7 +239,7 @@ class PartitionFetcher:
             response = await self._router.to_partition(
                 self.topic,
                 self.partition,
-                lambda node: node.broker.Fetch,
+                rpc_methods.FETCH,
                 request,
                 timeout_ms=wait_ms + ANSWER_MARGIN_MS,
                 rack=self._settings.rack,

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from raftmq.client._net.connection import NodeChannel
-from raftmq.client._net.router import HasHeader, Router, Select
+from raftmq.client._net.router import HasHeader, Router
 from raftmq.client.retry import OutcomeTracker, RetryCheck
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import Method
 from raftmq.errors import (
     DeadlineExceeded,
     FencedMember,
@@ -50,7 +51,7 @@ class CoordinatorCalls:
 
     async def call(
         self,
-        select: Select[Request, Reply],
+        method: Method[Request, Reply],
         request: Request,
         *,
         timeout_ms: int,
@@ -71,7 +72,7 @@ class CoordinatorCalls:
         async def attempt() -> Reply:
             left_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
             try:
-                return await self.once(select, request, timeout_ms=min(left_ms, attempt_ms))
+                return await self.once(method, request, timeout_ms=min(left_ms, attempt_ms))
             except RaftmqError as error:
                 doubts.note(error)
                 raise
@@ -81,11 +82,11 @@ class CoordinatorCalls:
         except RaftmqError as error:
             raise doubts.of(error) from None
 
-    async def once(self, select: Select[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
+    async def once(self, method: Method[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
         """Make a call once, without retries."""
         channel = self._channel()
         try:
-            reply = await channel.call(select(channel), request, timeout_ms=timeout_ms)
+            reply = await channel.call(method, request, timeout_ms=timeout_ms)
         except RaftmqError as error:
             if error.refresh_metadata or grpc_status.is_bare(error) or isinstance(error, DeadlineExceeded):
                 self._node = None
@@ -254,7 +255,7 @@ class Membership:
         )
         self.epoch = 0
         with contextlib.suppress(RaftmqError):
-            await self._calls.call(lambda node: node.groups.Heartbeat, request, timeout_ms=LEAVE_TIMEOUT_MS)
+            await self._calls.call(rpc_methods.HEARTBEAT, request, timeout_ms=LEAVE_TIMEOUT_MS)
 
     # -- heartbeats ------------------------------------------------------------------------------------------------
 
@@ -284,9 +285,7 @@ class Membership:
         is_joining = self.epoch == 0
         self._changed.clear()
         call = asyncio.ensure_future(
-            self._calls.once(
-                lambda node: node.groups.Heartbeat, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS
-            )
+            self._calls.once(rpc_methods.HEARTBEAT, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS)
         )
         changed = asyncio.ensure_future(self._changed.wait())
         try:

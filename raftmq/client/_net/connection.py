@@ -10,37 +10,21 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from raftmq.client._net.connection_monitor import Link, Methods, Options, ThroughputEstimator
+from raftmq.client._net.connection_monitor import Link, Options, ThroughputEstimator
 from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
 from raftmq.client._net.login import LoginCall, Session
 from raftmq.client._produce.produce_stream import Abandon, Done, ProduceStream
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import Method, StreamMethod
 from raftmq.common.tls.diagnosis import WRONG_PORT, obstacle
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, TlsFailed, Unauthenticated, Unavailable, WrongPort
-from raftmq.v1 import (
-    access_pb2,
-    access_pb2_grpc,
-    admin_pb2_grpc,
-    backup_pb2_grpc,
-    broker_pb2,
-    broker_pb2_grpc,
-    cluster_pb2_grpc,
-    connections_pb2_grpc,
-    exchanges_pb2_grpc,
-    groups_pb2_grpc,
-    mirrors_pb2_grpc,
-    monitoring_pb2_grpc,
-    plans_pb2_grpc,
-    queue_pb2_grpc,
-    transactions_pb2_grpc,
-)
+from raftmq.v1 import access_pb2, broker_pb2
 
 if TYPE_CHECKING:
     from raftmq.common.tls.client import Credentials
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-Unary = grpc.aio.UnaryUnaryMultiCallable
 
 MAX_RECEIVE_BYTES = 64 * 1024 * 1024
 """The largest response that the client accepts. A Fetch response has at most 8 MiB plus one batch."""
@@ -122,9 +106,7 @@ class Load(NamedTuple):
 
 
 class NodeChannel:
-    """The gRPC connections to one address, with stubs for all services. It opens one connection for every `CALLS_MAX`
-    concurrent calls.
-    """
+    """The gRPC connections to one address. It opens one connection for every `CALLS_MAX` concurrent calls."""
 
     def __init__(
         self, address: Address, session: Session | None = None, credentials: Credentials | None = None
@@ -138,20 +120,6 @@ class NodeChannel:
         self._links = [self._dial()]
         self._closing: set[asyncio.Task[None]] = set()
         self._sent, self._received = ThroughputEstimator(), ThroughputEstimator()
-        methods = cast("grpc.aio.Channel", Methods(self._link))
-        self.broker = broker_pb2_grpc.BrokerStub(methods)
-        self.admin = admin_pb2_grpc.AdminStub(methods)
-        self.cluster = cluster_pb2_grpc.ClusterStub(methods)
-        self.queue = queue_pb2_grpc.QueueStub(methods)
-        self.exchanges = exchanges_pb2_grpc.ExchangesStub(methods)
-        self.groups = groups_pb2_grpc.GroupsStub(methods)
-        self.backup = backup_pb2_grpc.BackupStub(methods)
-        self.access = access_pb2_grpc.AccessStub(methods)
-        self.connections = connections_pb2_grpc.ConnectionsStub(methods)
-        self.mirrors = mirrors_pb2_grpc.MirrorsStub(methods)
-        self.monitoring = monitoring_pb2_grpc.MonitoringStub(methods)
-        self.plans = plans_pb2_grpc.PlansStub(methods)
-        self.transactions = transactions_pb2_grpc.TransactionsStub(methods)
         self._stream = ProduceStream(self._open_stream, self._translate)
         self._shown_by_stream = self._session.metadata
         self._avoid_until = 0.0
@@ -169,7 +137,7 @@ class NodeChannel:
 
     def _open_stream(self) -> Any:
         self._shown_by_stream = self._session.metadata
-        return self._links[0].on(self.broker.ProduceStream)(None, metadata=self._shown_by_stream)
+        return self._links[0].on(rpc_methods.PRODUCE_STREAM)(None, metadata=self._shown_by_stream)
 
     def _dial(self) -> Link:
         shown = None if self._credentials is None else self._credentials.pems
@@ -257,7 +225,7 @@ class NodeChannel:
         return kind(f"{error.message}: {reason}", outcome=Outcome.NOT_APPLIED, metadata=error.metadata)
 
     async def call(
-        self, method: Unary[Request, Response], request: Request, *, timeout_ms: int, load: Load | None = None
+        self, method: Method[Request, Response], request: Request, *, timeout_ms: int, load: Load | None = None
     ) -> Response:
         """Send one request without retries. Raises RaftmqError; a transport error has the outcome UNKNOWN.
 
@@ -275,12 +243,12 @@ class NodeChannel:
         return await self._call(method, request, timeout_ms, load)
 
     async def _call(
-        self, method: Unary[Request, Response], request: Request, timeout_ms: int, load: Load | None
+        self, method: Method[Request, Response], request: Request, timeout_ms: int, load: Load | None
     ) -> Response:
         link = self._link()
 
         def start(left_ms: int, more_ms: int) -> Awaitable[Response]:
-            send: Any = link.receives(self.queue) if method is self.queue.Receive else link.on(method)
+            send: Any = link.receives() if method is rpc_methods.RECEIVE else link.on(method)
             started: Awaitable[Response] = send(
                 request, timeout=(left_ms + more_ms) / 1000, metadata=self._session.metadata
             )
@@ -297,7 +265,7 @@ class NodeChannel:
         link = self._link()
 
         async def start(left_ms: int, _more_ms: int) -> access_pb2.Session:
-            call = link.on(self.access.Login)(timeout=left_ms / 1000)
+            call = link.on(rpc_methods.LOGIN)(timeout=left_ms / 1000)
             try:
                 return await talk(call)
             finally:
@@ -405,7 +373,7 @@ class NodeChannel:
         return Unavailable(f"{self.address} has stopped responding", outcome=Outcome.UNKNOWN, metadata=bare)
 
     async def read(
-        self, method: grpc.aio.StreamStreamMultiCallable[Request, Response], request: Request, *, timeout_ms: int
+        self, method: StreamMethod[Request, Response], request: Request, *, timeout_ms: int
     ) -> AsyncGenerator[Response, None]:
         """Send one request on a stream, and yield the responses. Raises RaftmqError."""
         if not self._session.is_signed_in:

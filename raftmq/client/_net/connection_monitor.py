@@ -18,6 +18,8 @@ import grpc
 import grpc.aio
 
 from raftmq.client._net.receive_streams import ReceiveStreams
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyRpc, StreamMethod
 
 if TYPE_CHECKING:
     from raftmq.common.tls.pem import Pems
@@ -92,35 +94,6 @@ Dial = Callable[[Options], grpc.aio.Channel]
 """A function that opens a channel to the node."""
 
 
-class Method:
-    """A gRPC method that selects a connection for each call, by calling `choose`."""
-
-    __slots__ = ("_choose", "kind", "name", "parse", "serialize")
-
-    def __init__(self, choose: Callable[[], Link], kind: str, name: str, serialize: Any, parse: Any) -> None:
-        self._choose = choose
-        self.kind = kind
-        self.name = name
-        self.serialize = serialize
-        self.parse = parse
-
-    def __call__(self, *args: Any, **options: Any) -> Any:
-        return self._choose().on(self)(*args, **options)
-
-
-class Methods:
-    """A stand-in for a gRPC channel that lets one generated stub spread its calls over several connections."""
-
-    def __init__(self, choose: Callable[[], Link]) -> None:
-        self._choose = choose
-
-    def unary_unary(self, name: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
-        return Method(self._choose, "unary_unary", name, request_serializer, response_deserializer)
-
-    def stream_stream(self, name: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
-        return Method(self._choose, "stream_stream", name, request_serializer, response_deserializer)
-
-
 class Link:
     """A connection to a node, with failure detection.
 
@@ -134,7 +107,7 @@ class Link:
         self._dial = dial
         self._lost = lost
         self._load_s = load_s
-        self._methods: dict[Method, Any] = {}
+        self._methods: dict[AnyRpc, Any] = {}
         self._receives: ReceiveStreams | None = None
         self.channel = dial(self._options)
         self.shown: Pems | None = None
@@ -149,18 +122,20 @@ class Link:
         self._timer: asyncio.TimerHandle | None = None
         self._probe_task: asyncio.Task[None] | None = None
 
-    def on(self, method: Any) -> Any:
+    def on(self, method: AnyRpc) -> Any:
         """Return a callable that invokes the gRPC method `method` over this connection."""
         found = self._methods.get(method)
         if found is None:
-            make = getattr(self.channel, method.kind)
-            found = self._methods[method] = make(method.name, method.serialize, method.parse)
+            make = self.channel.stream_stream if isinstance(method, StreamMethod) else self.channel.unary_unary
+            found = self._methods[method] = make(
+                method.path, method.request.SerializeToString, method.response.FromString
+            )
         return found
 
-    def receives(self, queue: Any) -> ReceiveStreams:
-        """Return a callable that sends Receive requests over this connection. `queue` is the service's stub."""
+    def receives(self) -> ReceiveStreams:
+        """Return a callable that sends Receive requests over this connection."""
         if self._receives is None:
-            self._receives = ReceiveStreams(self.on(queue.Receive), self.on(queue.Work))
+            self._receives = ReceiveStreams(self.on(rpc_methods.RECEIVE), self.on(rpc_methods.WORK))
         return self._receives
 
     def begin(self, probe_after_s: float | None = None) -> None:

@@ -14,14 +14,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-import grpc.aio
-
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client.retry import RetryCheck, RetryPolicy, may_retry_read, may_retry_write
 from raftmq.client.types import NodeDescription, TopicDescription
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import Method
 from raftmq.errors import (
     DeadlineExceeded,
     Outcome,
@@ -281,9 +280,7 @@ class MetadataCache:
 
     async def _ask(self, channel: NodeChannel, timeout_ms: int = REQUEST_TIMEOUT_MS) -> None:
         asked_ms = elapsed_ms()
-        response = await channel.call(
-            channel.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms
-        )
+        response = await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms)
         topics = self.image.topics
         self.image.merge(response)
         self.clock.synchronize(response.time_ms, asked_ms)
@@ -304,8 +301,6 @@ SHARES = 3
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply", bound=HasHeader)
-Select = Callable[[NodeChannel], "grpc.aio.UnaryUnaryMultiCallable[Request, Reply]"]
-"""Selects the method to call: ``lambda node: node.broker.Fetch``."""
 
 
 class Router:
@@ -321,7 +316,7 @@ class Router:
         self,
         topic: str,
         partition: int,
-        select: Select[Request, Reply],
+        method: Method[Request, Reply],
         request: Request,
         *,
         timeout_ms: int,
@@ -337,7 +332,7 @@ class Router:
         """
         until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
         channel = (self._channel_in(rack, topic, partition) if rack else None) or self.channel_for(topic, partition)
-        response = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)
+        response = channel.call(method, request, timeout_ms=timeout_ms, load=load)
         return await self._learning(topic, partition, response, until)
 
     async def produce(
@@ -351,7 +346,7 @@ class Router:
             return await self.to_partition(
                 topic,
                 partition,
-                lambda node: node.broker.Produce,
+                rpc_methods.PRODUCE,
                 request,
                 timeout_ms=timeout_ms,
                 left_ms=left_ms,
@@ -388,7 +383,7 @@ class Router:
             self.metadata.refresh_soon()
 
     async def to_any(
-        self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
+        self, method: Method[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
     ) -> Reply:
         """Try a request on one node after another until it succeeds or `timeout_ms` passes. The predicate `judge`
         decides whether an error is retried.
@@ -405,7 +400,7 @@ class Router:
             left_ms = int((deadline - asyncio.get_running_loop().time()) * 1000)
             channel = self.metadata.channels()[0]
             try:
-                reply = await channel.call(select(channel), request, timeout_ms=max(1, min(left_ms, share_ms)))
+                reply = await channel.call(method, request, timeout_ms=max(1, min(left_ms, share_ms)))
             except RaftmqError as error:
                 said = said if type(error) is Unavailable else error
                 raise
@@ -470,9 +465,9 @@ class ClientPart:
     def __init__(self, router: Router) -> None:
         self._router = router
 
-    async def _read(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
-        return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
+    async def _read(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+        return await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
 
-    async def _write(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+    async def _write(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
         """Send a request that changes the cluster, and retry it only if it certainly was not applied."""
-        return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_write)
+        return await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_write)

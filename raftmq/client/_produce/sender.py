@@ -43,6 +43,7 @@ from raftmq.client._produce.accumulator import BufferBudget, Identity, ProducerB
 from raftmq.client._produce.produce_stream import Abandon
 from raftmq.client.retry import leader_epoch, may_retry_read, too_late, with_outcome
 from raftmq.client.types import BatchReceipt, RecordReceipt
+from raftmq.common import rpc_methods
 from raftmq.errors import (
     DeadlineExceeded,
     FencedProducer,
@@ -120,7 +121,7 @@ class ProducerIdManager:
         attempt_ms = self._settings.request_timeout_ms
         try:
             response = await self._router.to_any(
-                lambda node: node.broker.InitProducer, request, timeout_ms=attempt_ms, judge=lambda _: False
+                rpc_methods.INIT_PRODUCER, request, timeout_ms=attempt_ms, judge=lambda _: False
             )
         except RaftmqError as error:
             self._failure = error

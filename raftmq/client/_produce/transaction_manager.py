@@ -13,11 +13,13 @@ from typing import Any, TypeVar
 
 from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.client._instrumentation import traced
-from raftmq.client._net.router import Router, Select
+from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import Identity, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.retry import with_outcome
 from raftmq.client.types import Acks, Compression
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import Method
 from raftmq.errors import (
     FencedProducer,
     Outcome,
@@ -239,7 +241,7 @@ class TransactionManager:
         if self._transaction is not None:
             request.producer_id = self._transaction.producer_id
             request.producer_epoch = self._transaction.producer_epoch
-        self._become(await self._call(lambda node: node.transactions.BeginTransaction, request, settings.within_ms))
+        self._become(await self._call(rpc_methods.BEGIN_TRANSACTION, request, settings.within_ms))
 
     async def _learn_end(self, within_ms: int) -> None:
         """Resolve a previous transaction whose outcome is in doubt, by aborting it unless it has already committed."""
@@ -254,13 +256,13 @@ class TransactionManager:
 
     async def _end(self, within_ms: int, *, commit: bool) -> None:
         request = transactions_pb2.EndTransactionRequest(transaction=self._transaction, commit=commit)
-        self._become(await self._call(lambda node: node.transactions.EndTransaction, request, within_ms))
+        self._become(await self._call(rpc_methods.END_TRANSACTION, request, within_ms))
         self._is_doubtful = False
 
-    async def _call(self, select: Select[Any, Answer], request: Any, within_ms: int) -> Answer:
+    async def _call(self, method: Method[Any, Answer], request: Any, within_ms: int) -> Answer:
         """Send a request to the coordinator, with retries. All of its requests are idempotent."""
         try:
-            return await self._calls.call(select, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
+            return await self._calls.call(method, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
         except FencedProducer as error:
             text = f"this client is fenced: another process or client now uses the transactional id {self.name}"
             self._loss = FencedProducer(text, field="id")

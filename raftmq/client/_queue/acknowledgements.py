@@ -16,13 +16,13 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.protobuf_conversion import checked, to_duration
-from raftmq.client._net.router import Router
+from raftmq.client._net.router import Reply, Request, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
 from raftmq.client.retry import OutcomeTracker, with_outcome
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import AnyMethod, Method
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError
 from raftmq.v1 import queue_pb2, types_pb2
 
@@ -232,7 +232,7 @@ class Settler:
             lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
             alone=alone,
         )
-        response, doubtful = await self._call(lambda node: node.queue.Extend, request)
+        response, _, doubtful = await self._call(rpc_methods.EXTEND, request)
         refused = {failure.position: _rejection(failure.error, doubtful) for failure in response.failures}
         return int(response.lease.ToMilliseconds()), refused
 
@@ -253,14 +253,8 @@ class Settler:
         )
         request.timeout.FromMilliseconds(min(self._timeout_ms, CALL_TIMEOUT_MS))
         loop = asyncio.get_running_loop()
-        began, attempts = loop.time(), 0
-
-        def select(node: NodeChannel) -> Any:
-            nonlocal attempts
-            attempts += 1
-            return node.queue.AckAndPublish
-
-        response, _ = await self._call(select, request)
+        began = loop.time()
+        response, attempts, _ = await self._call(rpc_methods.ACK_AND_PUBLISH, request)
         if not response.HasField("receipt"):
             return AckReceipt(None, tuple(response.already_processed))
         latency_us = int((loop.time() - began) * 1_000_000)
@@ -278,7 +272,7 @@ class Settler:
                 tokens=tokens[first : first + TOKENS_MAX],
                 transaction=transaction,
             )
-            response, doubtful = await self._call(lambda node: node.queue.Ack, request)
+            response, _, doubtful = await self._call(rpc_methods.ACK, request)
             for failure in response.failures:
                 raise _rejection(failure.error, doubtful)
 
@@ -377,8 +371,8 @@ class Settler:
     async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
         tokens, keys = tokens_of(messages), [one.processed_key for one in messages for _ in one.tokens]
         try:
-            select, request = settle_request(self._topic, self._group, options, tokens, keys)
-            response, doubtful = await self._call(select, request)
+            method, request = settle_request(self._topic, self._group, options, tokens, keys)
+            response, _, doubtful = await self._call(method, request)
         except BaseException as error:
             if len(messages) > 1 and isinstance(error, InvalidArgument):
                 # One message has an invalid value. Find it by bisection, and settle the others.
@@ -394,14 +388,18 @@ class Settler:
             return
         _resolve(messages, response, doubtful=doubtful)
 
-    async def _call(self, select: Callable[[NodeChannel], Any], request: Any) -> tuple[Any, bool]:
-        """Send a request with retries, and return the response and whether an earlier attempt may have been applied."""
-        doubt = OutcomeTracker()
+    async def _call(self, method: Method[Request, Reply], request: Request) -> tuple[Reply, int, bool]:
+        """Send a request with retries. Return the response, the number of attempts, and whether an earlier attempt may
+        have been applied.
+        """
+        doubt, attempts = OutcomeTracker(), 0
 
-        async def attempt() -> Any:
+        async def attempt() -> Reply:
+            nonlocal attempts
+            attempts += 1
             try:
                 return await self._router.to_partition(
-                    self._topic, self._partition, select, request, timeout_ms=min(self._timeout_ms, CALL_TIMEOUT_MS)
+                    self._topic, self._partition, method, request, timeout_ms=min(self._timeout_ms, CALL_TIMEOUT_MS)
                 )
             except RaftmqError as error:
                 doubt.note(error)
@@ -413,7 +411,7 @@ class Settler:
             )
         except RaftmqError as error:
             raise doubt.of(error) from None
-        return response, doubt.is_there
+        return response, attempts, doubt.is_there
 
 
 def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
@@ -447,7 +445,7 @@ def _rejection(error: Any, doubtful: bool) -> RaftmqError:
 
 def settle_request(
     topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
-) -> tuple[Callable[[NodeChannel], Any], Any]:
+) -> tuple[AnyMethod, Any]:
     """Return the gRPC method and the request that acknowledge or reject the messages with these tokens. Raises
     InvalidArgument for invalid values.
     """
@@ -455,9 +453,9 @@ def settle_request(
         case SettleKind.ACK:
             keys = processed_keys if any(processed_keys) else ()
             ack = checked(queue_pb2.AckRequest)(topic=topic, group=group, tokens=tokens, processed_keys=keys)
-            return lambda node: node.queue.Ack, ack
+            return rpc_methods.ACK, ack
         case SettleKind.RELEASE:
-            return lambda node: node.queue.Release, checked(queue_pb2.ReleaseRequest)(
+            return rpc_methods.RELEASE, checked(queue_pb2.ReleaseRequest)(
                 topic=topic, group=group, tokens=tokens, undelivered=options.undelivered
             )
         case SettleKind.RETRY:
@@ -468,7 +466,7 @@ def settle_request(
                 delay=None if options.delay_ms is None else to_duration(options.delay_ms, "delay_ms"),
                 error=_shortened(options.error),
             )
-            return lambda node: node.queue.Retry, retry
+            return rpc_methods.RETRY, retry
         case SettleKind.PARK:
             park = checked(queue_pb2.ParkRequest)(
                 topic=topic,
@@ -477,7 +475,7 @@ def settle_request(
                 reason=_shortened(options.reason, REASON_BYTES_MAX),
                 error=_shortened(options.error),
             )
-            return lambda node: node.queue.Park, park
+            return rpc_methods.PARK, park
 
 
 def _shortened(text: str, most: int = ERROR_BYTES_MAX) -> str:

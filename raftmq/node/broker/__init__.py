@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from random import Random
 
+from raftmq.common import rpc_methods
 from raftmq.node.broker.admin import AdminService
 from raftmq.node.broker.auth_service import AccessService
 from raftmq.node.broker.broker_service import BrokerService, ServerFacts
@@ -81,34 +82,34 @@ def register_services(
     authenticator, authorizer = dispatcher.authenticator, dispatcher.authorizer
     publishing = PublishMethod(view, dispatcher, routed)
     groups, queue_groups = GroupService(view, coordinator), QueueGroupMethods(view)
-    entries: dict[str, MethodHandler | StreamHandler] = {
-        **BrokerService(view, facts, clock, dispatcher).entries(),
-        **AdminService(view, dispatcher).entries(),
-        **VirtualHostMethods(view, dispatcher).entries(),
-        **ClusterService(view, store, nodes, health, security).entries(),
-        **OperationService(view, operations, recovery).entries(),
-        **queue_groups.entries(),
-        **PolicyMethods(view, rollout).entries(),
-        **SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
-        **QueueAdminMethods(view, queue_groups).entries(),
-        **ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
-        **MoveBackMethod(view, queue_groups, dispatcher).entries(),
-        **TemporaryQueueMethod(view, dispatcher).entries(),
-        "Queue.Work": StreamHandler(serve_work),
-        **ExchangeService(view, publishing, dispatcher).entries(),
-        **groups.entries(),
-        **PollMethod(view, dispatcher, rng).entries(),
-        **MirrorService(view, dispatcher, queue_groups, clock).entries(),
-        **BackupService(view, copies).entries(),
-        **MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
-        **SearchMethods(view, dispatcher).entries(),
-        **DeadLetterMethods(view, dispatcher, queue_groups).entries(),
-        **ConnectionService(view, activity, nodes, dispatcher, facts.boot_count).entries(),
-        **PlanService(view, nodes, dispatcher).entries(),
-        **AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
-        **GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
-        **TransactionService(view, dispatcher, transactions, facts.transaction_timeout_max_ms, authorizer).entries(),
-    }
+    entries: list[MethodHandler | StreamHandler] = [
+        *BrokerService(view, facts, clock, dispatcher).entries(),
+        *AdminService(view, dispatcher).entries(),
+        *VirtualHostMethods(view, dispatcher).entries(),
+        *ClusterService(view, store, nodes, health, security).entries(),
+        *OperationService(view, operations, recovery).entries(),
+        *queue_groups.entries(),
+        *PolicyMethods(view, rollout).entries(),
+        *SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
+        *QueueAdminMethods(view, queue_groups).entries(),
+        *ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
+        *MoveBackMethod(view, queue_groups, dispatcher).entries(),
+        *TemporaryQueueMethod(view, dispatcher).entries(),
+        StreamHandler(rpc_methods.WORK, serve_work),
+        *ExchangeService(view, publishing, dispatcher).entries(),
+        *groups.entries(),
+        *PollMethod(view, dispatcher, rng).entries(),
+        *MirrorService(view, dispatcher, queue_groups, clock).entries(),
+        *BackupService(view, copies).entries(),
+        *MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
+        *SearchMethods(view, dispatcher).entries(),
+        *DeadLetterMethods(view, dispatcher, queue_groups).entries(),
+        *ConnectionService(view, activity, nodes, dispatcher, facts.boot_count).entries(),
+        *PlanService(view, nodes, dispatcher).entries(),
+        *AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
+        *GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
+        *TransactionService(view, dispatcher, transactions, facts.transaction_timeout_max_ms, authorizer).entries(),
+    ]
     dispatcher.set_methods(entries)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
 from raftmq.core.metadata.cross_protocol_queues import keeps_topic
 from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
@@ -18,7 +19,7 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_of
@@ -26,7 +27,6 @@ from raftmq.node.net.interceptor import told
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2
 
-CREATE_TOPIC = "/raftmq.v1.Admin/CreateTopic"
 TIMEOUT_MAX_MS = 60_000
 TOPICS_AT_ONCE = 1_000
 SIDE_BY_SIDE = 64
@@ -38,27 +38,27 @@ class AdminService:
         self._view = view
         self._dispatcher = dispatcher
 
-    def entries(self) -> dict[str, MethodHandler]:
-        create = by_controller(self.create_topic, _timeout_ms, name="topic")
-        alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
-        delete = by_controller(self.delete_topic, name="topic")
+    def entries(self) -> list[MethodHandler]:
+        create = by_controller(rpc_methods.CREATE_TOPIC, self.create_topic, _timeout_ms, name="topic")
+        alter = by_controller(rpc_methods.ALTER_TOPIC, self.alter_topic, _alter_limit_ms, name="topic")
+        delete = by_controller(rpc_methods.DELETE_TOPIC, self.delete_topic, name="topic")
         create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new))
         alter = self._view.understood(alter, AMQP, _uses_version_11_settings)
         create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
         create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
         alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
-        return {
-            "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
-            "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
-            "Admin.AlterTopic": self._view.understood(alter, SQS, lambda request: request.sqs_settings),
-            "Admin.DeleteTopic": self._view.understood(delete, SHARED_QUEUES, self._keeps_topic),
-            "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
-            "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True, target=self._touch_target),
-            "Admin.DeleteRecords": MethodHandler(self.delete_records, reads=False, target=self._deletion_target),
-            "Admin.SetQuota": MethodHandler(self.set_quota, reads=False, target=_quota_target),
-            "Admin.DeleteQuota": by_controller(self.delete_quota),
-            "Admin.ListQuotas": MethodHandler(self.list_quotas, reads=True),
-        }
+        return [
+            self._view.understood(create, SQS, lambda request: request.sqs_settings),
+            unary(rpc_methods.CREATE_TOPICS, self.create_topics),
+            self._view.understood(alter, SQS, lambda request: request.sqs_settings),
+            self._view.understood(delete, SHARED_QUEUES, self._keeps_topic),
+            unary(rpc_methods.LIST_TOPICS, self.list_topics),
+            unary(rpc_methods.DESCRIBE_TOPIC, self.describe_topic, target=self._touch_target),
+            unary(rpc_methods.DELETE_RECORDS, self.delete_records, target=self._deletion_target),
+            unary(rpc_methods.SET_QUOTA, self.set_quota, target=_quota_target),
+            by_controller(rpc_methods.DELETE_QUOTA, self.delete_quota),
+            unary(rpc_methods.LIST_QUOTAS, self.list_quotas),
+        ]
 
     # -- topics ------------------------------------------------------------------------------------------------------
 
@@ -119,13 +119,13 @@ class AdminService:
 
     async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
         """Create one topic of a batch. Errors are returned in the result instead of being raised."""
-        call = self._dispatcher.call(CREATE_TOPIC, request, context)
+        call = self._dispatcher.call(rpc_methods.CREATE_TOPIC, request, context)
         if self._dispatcher.authorizer is not None:
-            call = self._dispatcher.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
+            call = self._dispatcher.authorizer.noted(rpc_methods.CREATE_TOPIC, request, context.caller, call)
         try:
             return admin_pb2.CreateTopicResult(topic=(await call).topic)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
-            return admin_pb2.CreateTopicResult(error=told(CREATE_TOPIC, error))
+            return admin_pb2.CreateTopicResult(error=told(rpc_methods.CREATE_TOPIC.path, error))
 
     async def alter_topic(
         self, request: admin_pb2.AlterTopicRequest, context: CallContext

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from operator import attrgetter
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.access_keys import new_key_id, secret_of
 from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.common.auth.authentication import Authenticator, SignedIn
@@ -42,6 +43,7 @@ from raftmq.node.broker.dispatch.method_table import (
     StreamHandler,
     Target,
     by_controller,
+    unary,
 )
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView
@@ -70,22 +72,22 @@ class AccessService:
         self._authorizer = authorizer
         self._authorities = authorities
 
-    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
-        return {
-            "Access.Login": StreamHandler(self.login),
-            "Access.Logout": by_controller(self.logout, token="token"),  # noqa: S106  the name of a field
-            "Access.WhoAmI": MethodHandler(self.who_am_i, reads=True),
-            "Access.SetUser": by_controller(self.set_user, name="user"),
-            "Access.AlterScramCredentials": by_controller(self.alter_scram_credentials, name="user"),
-            "Access.DeleteUser": by_controller(self.delete_user, name="user"),
-            "Access.ListUsers": MethodHandler(self.list_users, reads=True),
-            "Access.CreateAccessKey": by_controller(self.create_key, user="user"),
-            "Access.DeleteAccessKey": by_controller(self.delete_key, key_id="access key"),
-            "Access.ListAccessKeys": MethodHandler(self.list_keys, reads=True),
-            "Access.AddRules": MethodHandler(self.add_rules, reads=False, target=_rules_target),
-            "Access.RemoveRules": MethodHandler(self.remove_rules, reads=False, target=_rules_target),
-            "Access.ListRules": MethodHandler(self.list_rules, reads=True),
-        }
+    def entries(self) -> list[MethodHandler | StreamHandler]:
+        return [
+            StreamHandler(rpc_methods.LOGIN, self.login),
+            by_controller(rpc_methods.LOGOUT, self.logout, token="token"),  # noqa: S106  the name of a field
+            unary(rpc_methods.WHO_AM_I, self.who_am_i),
+            by_controller(rpc_methods.SET_USER, self.set_user, name="user"),
+            by_controller(rpc_methods.ALTER_SCRAM_CREDENTIALS, self.alter_scram_credentials, name="user"),
+            by_controller(rpc_methods.DELETE_USER, self.delete_user, name="user"),
+            unary(rpc_methods.LIST_USERS, self.list_users),
+            by_controller(rpc_methods.CREATE_ACCESS_KEY, self.create_key, user="user"),
+            by_controller(rpc_methods.DELETE_ACCESS_KEY, self.delete_key, key_id="access key"),
+            unary(rpc_methods.LIST_ACCESS_KEYS, self.list_keys),
+            unary(rpc_methods.ADD_RULES, self.add_rules, target=_rules_target),
+            unary(rpc_methods.REMOVE_RULES, self.remove_rules, target=_rules_target),
+            unary(rpc_methods.LIST_RULES, self.list_rules),
+        ]
 
     # -- logins ------------------------------------------------------------------------------------------------------
 

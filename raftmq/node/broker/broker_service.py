@@ -8,6 +8,7 @@ from functools import partial
 from heapq import nsmallest
 from typing import Any, Self
 
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, Offset, ProducerId
 from raftmq.core.metadata.image import PartitionRecord
@@ -21,7 +22,7 @@ from raftmq.node.broker.deduplication import ProduceOnce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, StreamHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, StreamHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView
@@ -61,9 +62,6 @@ def ask_leaders(
         return target_of(led) if len(view.by_leader(led)) == 1 else plan(led)
 
     return plan(wanted)
-
-
-LIST_OFFSETS = "/raftmq.v1.Broker/ListOffsets"
 
 
 class Offsets:
@@ -350,25 +348,22 @@ class BrokerService:
         self._offsets = Offsets(view)
         self._producers = Producers(view)
 
-    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
-        return {
-            "Broker.Produce": MethodHandler(
-                self._once.produce,
-                reads=False,
-                target=self._once.target,
-                begin=self._producing.begin,
+    def entries(self) -> list[MethodHandler | StreamHandler]:
+        return [
+            unary(rpc_methods.PRODUCE, self._once.produce, target=self._once.target, begin=self._producing.begin),
+            StreamHandler(rpc_methods.PRODUCE_STREAM, produce_stream, refuses=True),
+            StreamHandler(rpc_methods.SUBSCRIBE, subscribe),
+            unary(rpc_methods.FETCH, self._fetching.fetch, target=self._fetching.target),
+            unary(rpc_methods.LIST_OFFSETS, self._offsets.list_offsets, target=self._offsets.target),
+            unary(rpc_methods.INIT_PRODUCER, self._producers.init_producer),
+            unary(
+                rpc_methods.DESCRIBE_PRODUCERS,
+                self._producers.describe_producers,
+                target=self._producers.describe_target,
             ),
-            "Broker.ProduceStream": StreamHandler(produce_stream, refuses=True),
-            "Broker.Subscribe": StreamHandler(subscribe),
-            "Broker.Fetch": MethodHandler(self._fetching.fetch, reads=True, target=self._fetching.target),
-            "Broker.ListOffsets": MethodHandler(self._offsets.list_offsets, reads=True, target=self._offsets.target),
-            "Broker.InitProducer": MethodHandler(self._producers.init_producer, reads=False),
-            "Broker.DescribeProducers": MethodHandler(
-                self._producers.describe_producers, reads=True, target=self._producers.describe_target
-            ),
-            "Broker.GetMetadata": MethodHandler(self.get_metadata, reads=True),
-            "Broker.GetServerInfo": MethodHandler(self.get_server_info, reads=True),
-        }
+            unary(rpc_methods.GET_METADATA, self.get_metadata),
+            unary(rpc_methods.GET_SERVER_INFO, self.get_server_info),
+        ]
 
     async def get_metadata(
         self, request: broker_pb2.GetMetadataRequest, context: CallContext

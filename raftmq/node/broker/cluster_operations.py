@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
@@ -18,6 +19,7 @@ from raftmq.node.broker.dispatch.method_table import (
     StreamHandler,
     Target,
     by_controller,
+    unary,
 )
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView
@@ -50,19 +52,19 @@ class OperationService:
         self._operations = operations
         self._recovery = recovery
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Cluster.AddNode": by_controller(self.begin, node_id="node"),
-            "Cluster.DrainNode": by_controller(self.begin, node_id="node"),
-            "Cluster.RemoveNode": by_controller(self.begin, node_id="node"),
-            "Cluster.RepairNode": by_controller(self.begin, node_id="node"),
-            "Cluster.MoveReplica": MethodHandler(self.begin, reads=False, target=_move_target),
-            "Cluster.Balance": by_controller(self.begin),
-            "Cluster.ListOperations": by_controller(self.list_operations, reads=True),
-            "Cluster.GetOperation": by_controller(self.get_operation, reads=True, operation_id="operation"),
-            "Cluster.CancelOperation": by_controller(self.cancel_operation, operation_id="operation"),
-            "Cluster.Recover": MethodHandler(self.recover, reads=False),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            by_controller(rpc_methods.ADD_NODE, self.begin, node_id="node"),
+            by_controller(rpc_methods.DRAIN_NODE, self.begin, node_id="node"),
+            by_controller(rpc_methods.REMOVE_NODE, self.begin, node_id="node"),
+            by_controller(rpc_methods.REPAIR_NODE, self.begin, node_id="node"),
+            unary(rpc_methods.MOVE_REPLICA, self.begin, target=_move_target),
+            by_controller(rpc_methods.BALANCE, self.begin),
+            by_controller(rpc_methods.LIST_OPERATIONS, self.list_operations),
+            by_controller(rpc_methods.GET_OPERATION, self.get_operation, operation_id="operation"),
+            by_controller(rpc_methods.CANCEL_OPERATION, self.cancel_operation, operation_id="operation"),
+            unary(rpc_methods.RECOVER, self.recover),
+        ]
 
     async def begin(self, request: Any, context: CallContext) -> Any:
         """Start a long-running cluster operation, such as adding or draining a node, or only describe it in a
@@ -212,12 +214,12 @@ class BackupService:
         self._view = view
         self._copies = copies
 
-    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
-        return {
-            "Backup.GetLogEnd": MethodHandler(self.get_log_end, reads=True, target=self._end_target),
-            "Backup.ReadLog": MethodHandler(self.read_log, reads=True, target=self._log_target),
-            "Backup.ReadState": StreamHandler(self.read_state),
-        }
+    def entries(self) -> list[MethodHandler | StreamHandler]:
+        return [
+            unary(rpc_methods.GET_LOG_END, self.get_log_end, target=self._end_target),
+            unary(rpc_methods.READ_LOG, self.read_log, target=self._log_target),
+            StreamHandler(rpc_methods.READ_STATE, self.read_state),
+        ]
 
     def _end_target(self, request: backup_pb2.GetLogEndRequest) -> Target:
         return Target(self._group(request.group_id), LIMIT_MS)

@@ -14,6 +14,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_to_proto
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Tick
@@ -22,7 +23,14 @@ from raftmq.core.metadata.image import MetadataImage, NodeRecord
 from raftmq.core.raft.types import Role
 from raftmq.errors import InvalidArgument, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    AtNode,
+    MethodHandler,
+    Target,
+    by_controller,
+    unary,
+)
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
@@ -182,7 +190,6 @@ def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
     ]
 
 
-DESCRIBE_CLUSTER = "/raftmq.v1.Cluster/DescribeCluster"
 TRANSFER_LIMIT_MS = 10_000
 SILENCE_MAX_MS = 2**39
 """A silence longer than any that can be measured, which means that no message has ever arrived from the node."""
@@ -200,13 +207,13 @@ class ClusterService:
         self._health = health
         self._security = security
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Cluster.DescribeCluster": MethodHandler(self.describe_cluster, reads=True, target=self._nodes.target),
-            "Cluster.ListReplicas": MethodHandler(self.list_replicas, reads=True, target=self._nodes.target),
-            "Cluster.TransferLeader": MethodHandler(self.transfer_leader, reads=False, target=self._transfer_target),
-            "Cluster.RaiseClusterVersion": by_controller(self.raise_cluster_version, version="cluster version"),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.DESCRIBE_CLUSTER, self.describe_cluster, target=self._nodes.target),
+            unary(rpc_methods.LIST_REPLICAS, self.list_replicas, target=self._nodes.target),
+            unary(rpc_methods.TRANSFER_LEADER, self.transfer_leader, target=self._transfer_target),
+            by_controller(rpc_methods.RAISE_CLUSTER_VERSION, self.raise_cluster_version, version="cluster version"),
+        ]
 
     # -- DescribeCluster -------------------------------------------------------------------------------------------
 

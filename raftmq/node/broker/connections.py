@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.ids import NodeId
@@ -21,7 +22,7 @@ from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ChannelState, ClientActivity, ConsumerState
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import paging
@@ -66,11 +67,11 @@ class ConnectionService:
         self._all_nodes = AllNodes(view, nodes, dispatcher)
         self._boot_count = boot_count
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Connections.ListConnections": MethodHandler(self.list_connections, reads=True, target=self._nodes.target),
-            "Connections.CloseConnection": MethodHandler(self.close_connection, reads=False, target=self._owner),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.LIST_CONNECTIONS, self.list_connections, target=self._nodes.target),
+            unary(rpc_methods.CLOSE_CONNECTION, self.close_connection, target=self._owner),
+        ]
 
     def _id(self, activity: ClientActivity) -> str:
         return f"{self._view.controller.node_id}-{self._boot_count}-{activity.number}"
@@ -83,7 +84,7 @@ class ConnectionService:
             raise InvalidArgument(f"must be one of {', '.join(PROTOCOLS)}", field="protocol")
         if request.node_id:
             return await self._own(request, self._dispatcher.sees(context.caller))
-        parts = await self._all_nodes.call("Connections.ListConnections", request, context)
+        parts = await self._all_nodes.call(rpc_methods.LIST_CONNECTIONS, request, context)
         holders = defaultdict[tuple[str, str, str], list[LeaseHolder]](list)
         for holder in (holder for part in parts for holder in part.lease_holders):
             holders[holder.topic, holder.group, holder.worker].append(holder)

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Sequence
 from copy import deepcopy
 
+from raftmq.common import rpc_methods
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.errors import InvalidArgument, UnexpectedOffset
@@ -21,7 +22,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import FanOut, Responders, SubRequest
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.produce import PRODUCE, TIMEOUT_MAX_MS, ProduceMethod
+from raftmq.node.broker.produce import TIMEOUT_MAX_MS, ProduceMethod
 from raftmq.node.io_interfaces import Clock
 from raftmq.v1 import broker_pb2
 
@@ -53,10 +54,9 @@ class ProduceOnce:
         topic, dispatcher = self._view.topic(request.topic), self._dispatcher
         parts = await self._parts(request, topic, context)
         if len(parts) == 1:
-            answer: broker_pb2.ProduceResponse = await dispatcher.call(PRODUCE, parts[0].request, context)
-            return answer
+            return await dispatcher.call(rpc_methods.PRODUCE, parts[0].request, context)
         plan = FanOut(parts, self._producing.merge, TIMEOUT_MAX_MS)
-        merged: broker_pb2.ProduceResponse = await dispatcher.fan_out(PRODUCE, plan, context)
+        merged: broker_pb2.ProduceResponse = await dispatcher.fan_out(rpc_methods.PRODUCE, plan, context)
         return merged
 
     async def _parts(
@@ -87,7 +87,7 @@ class ProduceOnce:
             offered = deepcopy(part.request)
             offered.expected_offset = OFFSET_MAX
             try:
-                await self._dispatcher.call(PRODUCE, offered, context)
+                await self._dispatcher.call(rpc_methods.PRODUCE, offered, context)
             except (UnexpectedOffset, InvalidArgument):  # InvalidArgument: other records have this id
                 return 0
             return len(part.about)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP
@@ -46,16 +46,14 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller
+from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller, unary
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_named
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
-from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
+from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS
 from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.net.interceptor import told
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
-
-PUBLISH = "/raftmq.v1.Exchanges/Publish"
 
 TOPICS_MAX = 1_000
 """Maximum number of topics that one publish reaches."""
@@ -192,9 +190,9 @@ class PublishMethod:
         result = exchanges_pb2.TopicResult(topic=topic)
         try:
             produce = self._produce(topic, request)
-            answer: broker_pb2.ProduceResponse = await self._dispatcher.call(PRODUCE, produce, context)
+            answer = await self._dispatcher.call(rpc_methods.PRODUCE, produce, context)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
-            result.error.CopyFrom(told(PUBLISH, error))
+            result.error.CopyFrom(told(rpc_methods.PUBLISH.path, error))
             return result
         if not answer.results:
             partition = result.partitions.add(partition=answer.receipt.partition, high_watermark=answer.high_watermark)
@@ -236,7 +234,7 @@ class PublishMethod:
             limit_ms = context.within(DELIVERY_MS)
             await self._view.routing.deliver(queues, request.exchange, request.routing_key, records, limit_ms)
         except RaftmqError as error:
-            result.error.CopyFrom(told(PUBLISH, error))
+            result.error.CopyFrom(told(rpc_methods.PUBLISH.path, error))
         return result
 
     def _produce(self, topic: str, request: exchanges_pb2.PublishRequest) -> broker_pb2.ProduceRequest:
@@ -341,26 +339,26 @@ class ExchangeService:
         self._dispatcher = dispatcher
         self._publishing = publishing
 
-    def entries(self) -> dict[str, MethodHandler]:
+    def entries(self) -> list[MethodHandler]:
         declare = self._view.understood(
-            by_controller(self.declare_exchange, name="exchange"),
+            by_controller(rpc_methods.DECLARE_EXCHANGE, self.declare_exchange, name="exchange"),
             SQS,
             lambda request: request.HasField("replaced_label") or request.label.startswith(SNS),
         )
         bind = self._view.understood(
-            by_controller(self.bind, exchange="exchange"),
+            by_controller(rpc_methods.BIND, self.bind, exchange="exchange"),
             SQS,
             lambda request: request.HasField("replaced") or request.binding.label.startswith(SNS),
         )
-        return {
-            "Exchanges.DeclareExchange": self._view.understood(declare, AMQP, lambda request: request.label),
-            "Exchanges.DeleteExchange": by_controller(self.delete_exchange, name="exchange"),
-            "Exchanges.Bind": self._view.understood(bind, AMQP, lambda request: request.binding.label),
-            "Exchanges.Unbind": by_controller(self.unbind, exchange="exchange"),
-            "Exchanges.ListExchanges": MethodHandler(self.list_exchanges, reads=True),
-            "Exchanges.TraceRoute": MethodHandler(self.trace_route, reads=True),
-            "Exchanges.Publish": MethodHandler(self._publishing.publish, reads=False),
-        }
+        return [
+            self._view.understood(declare, AMQP, lambda request: request.label),
+            by_controller(rpc_methods.DELETE_EXCHANGE, self.delete_exchange, name="exchange"),
+            self._view.understood(bind, AMQP, lambda request: request.binding.label),
+            by_controller(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
+            unary(rpc_methods.LIST_EXCHANGES, self.list_exchanges),
+            unary(rpc_methods.TRACE_ROUTE, self.trace_route),
+            unary(rpc_methods.PUBLISH, self._publishing.publish),
+        ]
 
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext

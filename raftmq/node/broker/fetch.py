@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import Offset
 from raftmq.core.partition.transactions import is_marker
@@ -218,7 +219,6 @@ def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
     return max_bytes, min_bytes
 
 
-FETCH = "/raftmq.v1.Broker/Fetch"
 POLL_MS = 30_000
 """How long one internal fetch waits for records. The next fetch follows transparently to the client."""
 ANSWER_BYTES_MAX = 1024 * 1024
@@ -318,7 +318,7 @@ async def _fetch(
 ) -> broker_pb2.FetchResponse:
     context = CallContext.starting(CALL_MAX_MS, caller)
     try:
-        target = await dispatcher.target(FETCH, request, context)
+        target = await dispatcher.target(rpc_methods.FETCH, request, context)
         assert isinstance(target, Target), "one partition is read"
         request.topic_id = target.topic_id
         return await _fetch_routed(dispatcher, request, target, context)
@@ -338,7 +338,7 @@ async def _fetch_routed(
     leader_retry = dispatcher.leader_retry(context)
     while True:
         try:
-            answer: broker_pb2.FetchResponse = await dispatcher.answer(FETCH, request, target, context)
+            answer = await dispatcher.answer(rpc_methods.FETCH, request, target, context)
         except (NotLeader, NoLeader) as error:
             if not request.no_forward or "leader_node" in error.metadata:
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from raftmq.common import rpc_methods
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.auth.principals import NODE
 from raftmq.common.frozen_dataclass import frozen
@@ -17,11 +18,10 @@ from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.errors import GroupNotEmpty, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.node.broker import groups
-from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, timestamp_ms
 from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
 from raftmq.node.broker.metadata_view import MetadataView
@@ -108,7 +108,9 @@ async def _offsets(
         }
 
     plan = FanOut([SubRequest(request) for request in requests.values()], merge, ASK_WITHIN_MS)
-    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await dispatcher.fan_out(LIST_OFFSETS, plan, own)
+    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await dispatcher.fan_out(
+        rpc_methods.LIST_OFFSETS, plan, own
+    )
     return found
 
 
@@ -243,13 +245,13 @@ class GroupAdminService:
         self._dispatcher = dispatcher
         self._clock = clock
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Groups.DescribeConsumerGroup": MethodHandler(self.describe_group, reads=True, target=self._known_target),
-            "Groups.ResetOffsets": MethodHandler(self.reset_offsets, reads=False, target=self._reset_target),
-            "Groups.DeleteOffsets": MethodHandler(self.delete_offsets, reads=False, target=self._delete_target),
-            "Groups.DeleteConsumerGroup": MethodHandler(self.delete_group, reads=False, target=self._known_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.DESCRIBE_CONSUMER_GROUP, self.describe_group, target=self._known_target),
+            unary(rpc_methods.RESET_OFFSETS, self.reset_offsets, target=self._reset_target),
+            unary(rpc_methods.DELETE_OFFSETS, self.delete_offsets, target=self._delete_target),
+            unary(rpc_methods.DELETE_CONSUMER_GROUP, self.delete_group, target=self._known_target),
+        ]
 
     def _known_target(
         self, request: groups_pb2.DescribeConsumerGroupRequest | groups_pb2.DeleteConsumerGroupRequest
@@ -346,7 +348,7 @@ class GroupAdminService:
         if request.HasField("appended_at"):
             asked.appended_at.CopyFrom(request.appended_at)
         # The request may have used its one forwarding hop to get here. This is a new call and may be forwarded.
-        answer = await self._dispatcher.call(LIST_OFFSETS, asked, replace(context, forwarded=False))
+        answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, asked, replace(context, forwarded=False))
         return list(answer.partitions)
 
     def _numbers(self, wanted: groups_pb2.TopicPartitions, topic: TopicRecord) -> list[int]:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.commands import Commit
@@ -31,7 +31,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator, MemberHeartbeat
@@ -252,13 +252,13 @@ class GroupService:
         self._coordinator = coordinator
         self._creating: asyncio.Task[None] | None = None
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Groups.Heartbeat": MethodHandler(self.heartbeat, reads=False, target=self._heartbeat_target),
-            "Groups.CommitOffsets": MethodHandler(self.commit_offsets, reads=False, target=self._commit_target),
-            "Groups.FetchOffsets": MethodHandler(self.fetch_offsets, reads=True, target=self._fetch_target),
-            "Groups.ListConsumerGroups": MethodHandler(self.list_groups, reads=True, target=self._list_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.HEARTBEAT, self.heartbeat, target=self._heartbeat_target),
+            unary(rpc_methods.COMMIT_OFFSETS, self.commit_offsets, target=self._commit_target),
+            unary(rpc_methods.FETCH_OFFSETS, self.fetch_offsets, target=self._fetch_target),
+            unary(rpc_methods.LIST_CONSUMER_GROUPS, self.list_groups, target=self._list_target),
+        ]
 
     # -- coordinator lookup ----------------------------------------------------------------------------------------
 

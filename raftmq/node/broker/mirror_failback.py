@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.core.metadata.feature_gates import FAILBACK
 from raftmq.core.metadata.image import TopicRecord
@@ -18,13 +19,11 @@ from raftmq.errors import InvalidArgument, MirrorFenced, NotReady
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import complete
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions, expect_epoch
 from raftmq.v1 import mirrors_pb2
-
-DEMOTE_PARTITION = "/raftmq.v1.Mirrors/DemotePartition"
 
 
 class FailbackMethods:
@@ -33,13 +32,13 @@ class FailbackMethods:
         self._dispatcher = dispatcher
         self._partitions = partitions
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Mirrors.DescribeLineage": MethodHandler(self.describe, reads=True, target=self._describe_target),
-            "Mirrors.DemoteTopic": MethodHandler(self.demote, reads=False, target=self._topic_target),
-            "Mirrors.DemotePartition": MethodHandler(self.demote_partition, reads=False, target=self._partition_target),
-            "Mirrors.ReplaceTopic": MethodHandler(self.replace_topic, reads=False, target=self._topic_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.DESCRIBE_LINEAGE, self.describe, target=self._describe_target),
+            unary(rpc_methods.DEMOTE_TOPIC, self.demote, target=self._topic_target),
+            unary(rpc_methods.DEMOTE_PARTITION, self.demote_partition, target=self._partition_target),
+            unary(rpc_methods.REPLACE_TOPIC, self.replace_topic, target=self._topic_target),
+        ]
 
     def _topic(self, request: Any) -> TopicRecord:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
@@ -98,7 +97,7 @@ class FailbackMethods:
         ]
         # These are calls of their own, so each may be forwarded once even if this call already was.
         own = replace(context, forwarded=False)
-        await self._dispatcher.fan_out(DEMOTE_PARTITION, FanOut(requests, complete, LIMIT_MS), own)
+        await self._dispatcher.fan_out(rpc_methods.DEMOTE_PARTITION, FanOut(requests, complete, LIMIT_MS), own)
 
     async def demote_partition(
         self, request: mirrors_pb2.DemotePartitionRequest, context: CallContext

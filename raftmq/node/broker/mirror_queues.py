@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.core.metadata.feature_gates import MIRRORED_QUEUES
@@ -17,7 +18,7 @@ from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.offset_set import SHIFT, page_mask
 from raftmq.errors import DeadlineExceeded, InvalidArgument, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Target
+from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions
@@ -43,13 +44,13 @@ class MirroredQueueMethods:
         self._copy_target = copy_target
         self._partitions = partitions
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Mirrors.ListQueuePages": MethodHandler(self.list_pages, reads=True, target=self._target),
-            "Mirrors.ReadQueueRange": MethodHandler(self.read_range, reads=True, target=self._target),
-            "Mirrors.BeginQueueCopy": MethodHandler(self.begin, reads=False, target=self._copy_target),
-            "Mirrors.WriteQueueRange": MethodHandler(self.write_range, reads=False, target=self._copy_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.LIST_QUEUE_PAGES, self.list_pages, target=self._target),
+            unary(rpc_methods.READ_QUEUE_RANGE, self.read_range, target=self._target),
+            unary(rpc_methods.BEGIN_QUEUE_COPY, self.begin, target=self._copy_target),
+            unary(rpc_methods.WRITE_QUEUE_RANGE, self.write_range, target=self._copy_target),
+        ]
 
     def _target(self, request: Any) -> Target:
         return Target(self._partition(request), LIMIT_MS)

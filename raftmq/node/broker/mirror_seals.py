@@ -4,10 +4,11 @@ to another. Any node answers from its own metadata.
 
 from __future__ import annotations
 
+from raftmq.common import rpc_methods
 from raftmq.core.records.header_signatures import SEAL_HEADERS, seal_names
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import MethodHandler
+from raftmq.node.broker.dispatch.method_table import MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import mirrors_pb2
@@ -20,11 +21,11 @@ class SealMethods:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Mirrors.VerifySeals": MethodHandler(self.verify, reads=True),
-            "Mirrors.SignRecords": MethodHandler(self.sign, reads=True),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.VERIFY_SEALS, self.verify),
+            unary(rpc_methods.SIGN_RECORDS, self.sign),
+        ]
 
     async def verify(
         self, request: mirrors_pb2.VerifySealsRequest, context: CallContext

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId
 from raftmq.core.metadata.feature_gates import FAILBACK
 from raftmq.core.metadata.image import TopicRecord
@@ -21,7 +21,7 @@ from raftmq.errors import MirrorFenced, NoLeader, PreconditionFailed, RaftmqErro
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_failback import FailbackMethods
@@ -36,7 +36,6 @@ from raftmq.node.replica.local_partitions import Propose
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import mirrors_pb2
 
-FENCE_MIRROR = "/raftmq.v1.Mirrors/FenceMirror"
 BATCH_BYTES_MAX = TOPIC_SETTINGS["max_batch_bytes"].high
 """The topic's own limit does not apply, because the source may have lowered it after accepting a record."""
 
@@ -51,17 +50,17 @@ class MirrorService:
         self._clock = clock
         self._partitions = MirroredPartitions(view, clock)
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Mirrors.AppendMirrored": MethodHandler(self.append, reads=False, target=self._partition_target),
-            "Mirrors.ReportSource": MethodHandler(self.report, reads=False, target=self._partition_target),
-            "Mirrors.DescribeMirror": MethodHandler(self.describe, reads=True, target=self._describe_target),
-            "Mirrors.FenceMirror": MethodHandler(self.fence, reads=False, target=self._partition_target),
-            "Mirrors.PromoteTopic": MethodHandler(self.promote, reads=False, target=self._promote_target),
-            **FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
-            **MirroredQueueMethods(self._view, self._queue_groups, self._partition_target, self._partitions).entries(),
-            **SealMethods(self._view).entries(),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.APPEND_MIRRORED, self.append, target=self._partition_target),
+            unary(rpc_methods.REPORT_SOURCE, self.report, target=self._partition_target),
+            unary(rpc_methods.DESCRIBE_MIRROR, self.describe, target=self._describe_target),
+            unary(rpc_methods.FENCE_MIRROR, self.fence, target=self._partition_target),
+            unary(rpc_methods.PROMOTE_TOPIC, self.promote, target=self._promote_target),
+            *FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
+            *MirroredQueueMethods(self._view, self._queue_groups, self._partition_target, self._partitions).entries(),
+            *SealMethods(self._view).entries(),
+        ]
 
     def _partition_target(self, request: Any) -> Target:
         return Target(self._partition(request)[1], LIMIT_MS)
@@ -230,7 +229,9 @@ class MirrorService:
             # The fences are calls of their own, so each may be forwarded once even if this call already was.
             own = replace(context, forwarded=False)
             try:
-                fenced = await self._dispatcher.fan_out(FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own)
+                fenced = await self._dispatcher.fan_out(
+                    rpc_methods.FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own
+                )
             except MirrorFenced:
                 raise NoLeader(
                     f"another call has just promoted topic {topic.name} from a mirror to a writable topic: try again"

@@ -6,13 +6,14 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.proposal_batching import Decide
@@ -24,18 +25,15 @@ class PolicyMethods:
         self._view = view
         self._rollout = rollout
 
-    def entries(self) -> dict[str, MethodHandler]:
-        changes = {
-            "Admin.SetPolicy": MethodHandler(self.set_policy, reads=False, target=_set_target),
-            "Admin.DeletePolicy": by_controller(self.delete_policy, name="policy"),
-        }
-        return {
-            **{
-                name: self._view.understood(one, feature_gates.POLICIES, lambda _: True)
-                for name, one in changes.items()
-            },
-            "Admin.ListPolicies": MethodHandler(self.list_policies, reads=True),
-        }
+    def entries(self) -> list[MethodHandler]:
+        changes = (
+            unary(rpc_methods.SET_POLICY, self.set_policy, target=_set_target),
+            by_controller(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
+        )
+        return [
+            *(self._view.understood(one, feature_gates.POLICIES, lambda _: True) for one in changes),
+            unary(rpc_methods.LIST_POLICIES, self.list_policies),
+        ]
 
     async def set_policy(
         self, request: admin_pb2.SetPolicyRequest, context: CallContext

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from random import Random
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.feature_gates import TRANSACTIONS
@@ -29,18 +30,15 @@ from raftmq.errors import (
     UnknownMember,
     UnknownTopic,
 )
-from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest
-from raftmq.node.broker.fetch import FETCH, limits, max_wait_ms
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, unary
+from raftmq.node.broker.fetch import limits, max_wait_ms
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import broker_pb2, groups_pb2
 
-COMMITTED = "/raftmq.v1.Groups/FetchOffsets"
-COMMIT = "/raftmq.v1.Groups/CommitOffsets"
 LIMIT_MS = 10_000
 """Time limit for everything except the wait for records."""
 LOOK_AGAIN_MS = 1_000
@@ -66,8 +64,8 @@ class PollMethod:
         self._dispatcher = dispatcher
         self._rng = rng
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {"Groups.Poll": MethodHandler(self.poll, reads=True)}
+    def entries(self) -> list[MethodHandler]:
+        return [unary(rpc_methods.POLL, self.poll)]
 
     async def poll(self, request: groups_pb2.PollRequest, context: CallContext) -> groups_pb2.PollResponse:
         check_poll(request)
@@ -102,10 +100,11 @@ class PollMethod:
             despite_transactions=True,
         )
         # Call as the node itself. For a user, offsets in topics that are temporarily hidden by ACLs would be missing.
-        group = await self._dispatcher.call(COMMITTED, wanted, replace(context, caller=NODE))
+        group = await self._dispatcher.call(rpc_methods.FETCH_OFFSETS, wanted, replace(context, caller=NODE))
         ids = {topic.topic: topic.topic_id for topic in group.assigned}
         known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
-        starts = {(offset.topic, offset.partition): offset.offset for offset in (*group.offsets, *known)}
+        starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
+        starts |= {(position.topic, position.partition): position.offset for position in known}
         assigned = _certain(group, known) if group.in_doubt else group.assigned
         positions = await self._bounded(assigned, starts, context)
         new = [position for position in positions if (position.topic, position.partition) not in starts]
@@ -130,7 +129,7 @@ class PollMethod:
                 topic=position.topic, partition=position.partition, offset=position.offset, topic_id=position.topic_id
             )
         try:
-            answer = await self._dispatcher.call(COMMIT, commit, context)
+            answer = await self._dispatcher.call(rpc_methods.COMMIT_OFFSETS, commit, context)
         except UnknownMember:
             raise
         except (PreconditionFailed, NotFound):
@@ -153,7 +152,7 @@ class PollMethod:
                 as_far_as_known=True,
             )
             try:
-                requests.append(SubRequest(request, target=dispatcher.find(LIST_OFFSETS, request, at_once)))
+                requests.append(SubRequest(request, target=dispatcher.find(rpc_methods.LIST_OFFSETS, request, at_once)))
             except (UnknownTopic, NotReady):
                 continue  # just deleted, or just created and not yet known to this node
 
@@ -174,7 +173,9 @@ class PollMethod:
                     )
             return positions
 
-        found: list[ReadPosition] = await dispatcher.fan_out(LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once)
+        found: list[ReadPosition] = await dispatcher.fan_out(
+            rpc_methods.LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once
+        )
         return found
 
     # -- reading -----------------------------------------------------------------------------------------------------
@@ -208,7 +209,7 @@ class PollMethod:
             request.max_wait.FromMilliseconds(wait_ms)
             requests.append(SubRequest(request, position))
         plan = FanOut(requests, self._merge, CALL_MAX_MS, until=_has_records)
-        response: groups_pb2.PollResponse = await self._dispatcher.fan_out(FETCH, plan, context)
+        response: groups_pb2.PollResponse = await self._dispatcher.fan_out(rpc_methods.FETCH, plan, context)
         return response
 
     def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:

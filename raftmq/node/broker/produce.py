@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from google.protobuf.message import Message
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import Offset, PartitionId
 from raftmq.common.wakeup_event import Wakeup
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -342,7 +342,6 @@ def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb
     return receipt
 
 
-PRODUCE = "/raftmq.v1.Broker/Produce"
 IN_FLIGHT_MAX = 128
 """Maximum number of batches per stream with undelivered results. At the limit, the next request is not read."""
 IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
@@ -420,7 +419,11 @@ class _Pipeline:
             self._stream.allowance.take(size)
             taken = size
             responders = self._find(produce, context)
-            if responders and not self._tasks and self._dispatcher.begin(PRODUCE, produce, responders, context, settle):
+            if (
+                responders
+                and not self._tasks
+                and self._dispatcher.begin(rpc_methods.PRODUCE, produce, responders, context, settle)
+            ):
                 return
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             settle(partial(_raise, error))
@@ -437,7 +440,7 @@ class _Pipeline:
     def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
         """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
         try:
-            return self._dispatcher.find(PRODUCE, request, context)
+            return self._dispatcher.find(rpc_methods.PRODUCE, request, context)
         except (UnknownTopic, NotReady):
             return None
 
@@ -464,19 +467,19 @@ class _Pipeline:
         """
         try:
             if responders is None:
-                responders = await self._dispatcher.target(PRODUCE, request, context)
+                responders = await self._dispatcher.target(rpc_methods.PRODUCE, request, context)
             if looking is not None:
                 await asyncio.wait({looking})
             if not isinstance(responders, FanOut):
                 # Fan-out requests start one loop iteration later, so later requests must too, to keep their order.
                 await asyncio.sleep(0)
             try:
-                response = await self._dispatcher.answer(PRODUCE, request, responders, context)
+                response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
             except (OutOfOrderSequence, UnknownProducer):
                 if before is None:
                     raise
                 await asyncio.wait({before})  # whatever its result, this batch can no longer overtake it
-                response = await self._dispatcher.answer(PRODUCE, request, responders, context)
+                response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
         except Exception as error:  # noqa: BLE001
             settle(partial(_raise, error))
         else:

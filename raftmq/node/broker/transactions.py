@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -22,7 +23,7 @@ from raftmq.errors import InvalidArgument, NotReady, UnknownTopic, UnknownTransa
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, milliseconds, transaction_id
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
@@ -37,7 +38,6 @@ LIMIT_MS = 10_000
 CREATE_WITHIN_MS = 10_000
 OPEN_DEFAULT_MS, OPEN_MIN_MS = 60_000, 1_000
 """The default and the shortest transaction timeout. The longest is a setting."""
-BEGIN, ENLIST = "/raftmq.v1.Transactions/BeginTransaction", "/raftmq.v1.Transactions/Enlist"
 ENLIST_MS = 10_000
 
 
@@ -58,16 +58,16 @@ class TransactionService:
         self._timeout_max_ms = timeout_max_ms
         self._authorizer = authorizer
 
-    def entries(self) -> dict[str, MethodHandler]:
+    def entries(self) -> list[MethodHandler]:
         of_transaction: Callable[..., Target] = self._target_of_transaction
-        return {
-            "Transactions.BeginTransaction": MethodHandler(self.begin, reads=False, target=self._begin_target),
-            "Transactions.EndTransaction": MethodHandler(self.end, reads=False, target=of_transaction),
-            "Transactions.Enlist": MethodHandler(self.enlist, reads=False, target=of_transaction),
-            "Transactions.AbortTransaction": MethodHandler(self.abort, reads=False, target=self._named_target),
-            "Transactions.DescribeTransaction": MethodHandler(self.describe, reads=True, target=self._named_target),
-            "Transactions.ListTransactions": MethodHandler(self.list, reads=True, target=self._list_target),
-        }
+        return [
+            unary(rpc_methods.BEGIN_TRANSACTION, self.begin, target=self._begin_target),
+            unary(rpc_methods.END_TRANSACTION, self.end, target=of_transaction),
+            unary(rpc_methods.ENLIST, self.enlist, target=of_transaction),
+            unary(rpc_methods.ABORT_TRANSACTION, self.abort, target=self._named_target),
+            unary(rpc_methods.DESCRIBE_TRANSACTION, self.describe, target=self._named_target),
+            unary(rpc_methods.LIST_TRANSACTIONS, self.list, target=self._list_target),
+        ]
 
     # -- coordinator lookup ----------------------------------------------------------------------------------------
 
@@ -123,8 +123,7 @@ class TransactionService:
                 raise NotReady(
                     "the transaction coordinators were just created, and are not in this node's metadata yet"
                 )
-            answer: transactions_pb2.BeginTransactionResponse = await self._dispatcher.call(BEGIN, request, context)
-            return answer
+            return await self._dispatcher.call(rpc_methods.BEGIN_TRANSACTION, request, context)
         at = self.coordinator_of(request.id)
         known = self._coordinator.machine(at).transactions.get(request.id)
         if known is not None and self._authorizer is not None:
@@ -308,7 +307,9 @@ class TransactionClient:
             if key.topic_id not in names:
                 raise UnknownTopic("the topic was deleted while the request was waiting", field="topic")
             request.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
-        await self._dispatcher.serve(ENLIST, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE)
+        await self._dispatcher.serve(
+            rpc_methods.ENLIST.path, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE
+        )
 
     async def append(
         self,

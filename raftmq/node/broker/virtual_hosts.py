@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
@@ -13,7 +14,7 @@ from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller
+from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import admin_pb2
 
@@ -23,15 +24,16 @@ class VirtualHostMethods:
         self._view = view
         self._dispatcher = dispatcher
 
-    def entries(self) -> dict[str, MethodHandler]:
-        handlers = self.create, self.alter, self.delete
-        create, alter, delete = (by_controller(handler, name="virtual host") for handler in handlers)
-        return {
-            "Admin.CreateVirtualHost": self._view.understood(create, VIRTUAL_HOSTS, lambda _: True),
-            "Admin.AlterVirtualHost": self._view.understood(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
-            "Admin.DeleteVirtualHost": self._view.understood(delete, VIRTUAL_HOSTS, lambda _: True),
-            "Admin.ListVirtualHosts": MethodHandler(self.list, reads=True),
-        }
+    def entries(self) -> list[MethodHandler]:
+        create = by_controller(rpc_methods.CREATE_VIRTUAL_HOST, self.create, name="virtual host")
+        alter = by_controller(rpc_methods.ALTER_VIRTUAL_HOST, self.alter, name="virtual host")
+        delete = by_controller(rpc_methods.DELETE_VIRTUAL_HOST, self.delete, name="virtual host")
+        return [
+            self._view.understood(create, VIRTUAL_HOSTS, lambda _: True),
+            self._view.understood(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
+            self._view.understood(delete, VIRTUAL_HOSTS, lambda _: True),
+            unary(rpc_methods.LIST_VIRTUAL_HOSTS, self.list),
+        ]
 
     async def create(
         self, request: admin_pb2.CreateVirtualHostRequest, context: CallContext

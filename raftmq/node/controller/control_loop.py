@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.config import NodeConfig
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-TRANSFER_LEADER = "/raftmq.v1.Cluster/TransferLeader"
 INTERVAL_S = 0.3
 CALL_TIMEOUT_MS = 3_000
 BALANCE_EVERY = 7
@@ -250,7 +250,9 @@ class ControlLoop:
         request = cluster_pb2.TransferLeaderRequest(
             topic=topic.name, partition=partition.partition, to_node_id=transfer.target
         )
-        await self._forward(transfer.source, TRANSFER_LEADER, request.SerializeToString(), CALL_TIMEOUT_MS)
+        await self._forward(
+            transfer.source, rpc_methods.TRANSFER_LEADER.path, request.SerializeToString(), CALL_TIMEOUT_MS
+        )
 
 
 def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRegistered:

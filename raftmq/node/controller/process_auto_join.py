@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.core.metadata import feature_gates
@@ -22,7 +23,6 @@ from raftmq.v1 import cluster_pb2
 
 _log = structlog.get_logger(__name__)
 
-ADD_NODE = "/raftmq.v1.Cluster/AddNode"
 INTERVAL_S = 2.0
 CALL_TIMEOUT_MS = 5_000
 
@@ -71,4 +71,4 @@ class ProcessAdmission:
             await self._operations.add_node(node, address.host, address.port, CALL_TIMEOUT_MS)
         else:
             request = cluster_pb2.AddNodeRequest(node_id=node, peer_host=address.host, peer_port=address.port)
-            await self._forward(leader[0], ADD_NODE, request.SerializeToString(), CALL_TIMEOUT_MS)
+            await self._forward(leader[0], rpc_methods.ADD_NODE.path, request.SerializeToString(), CALL_TIMEOUT_MS)

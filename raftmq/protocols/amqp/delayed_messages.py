@@ -21,13 +21,13 @@ from typing import NamedTuple
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.feature_gates import LATE_ROUTING
 from raftmq.core.records.headers import DEATH_VALID_IN
 from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import x_death
 from raftmq.protocols.amqp.declarations import Declaration, from_label

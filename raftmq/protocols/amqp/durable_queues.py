@@ -14,7 +14,9 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
@@ -29,10 +31,8 @@ from raftmq.errors import (
     UnknownProducer,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
-from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.consumer_selection import Demand
@@ -240,7 +240,7 @@ class Topic(Outbox[_Item]):
         partitions = self._record().partitions
         return partitions[0].group if len(partitions) == 1 else None
 
-    async def _call(self, method: Rpc[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
+    async def _call(self, method: Method[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
         """Call an RPC method of raftmq's queue service for this AMQP queue, filling in the request's topic and queue
         group.
         """

@@ -8,8 +8,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftmq.node.broker import rpc_methods
-from raftmq.node.broker.rpc_methods import RequestT, Rpc
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod, Method, RequestT
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
@@ -21,8 +21,8 @@ class Permission:
 
     __slots__ = ("method", "queue", "request")
 
-    def __init__(self, method: Rpc[RequestT, Any], request: RequestT, queue: str = "") -> None:
-        self.method: Rpc[Any, Any] = method
+    def __init__(self, method: Method[RequestT, Any], request: RequestT, queue: str = "") -> None:
+        self.method: AnyMethod = method
         self.request: Message = request
         self.queue = queue
 

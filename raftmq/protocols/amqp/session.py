@@ -9,13 +9,13 @@ from __future__ import annotations
 import base64
 from collections.abc import Sequence
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import Caller
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.node.broker import rpc_methods
-from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
 from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.permissions import Permission
@@ -157,10 +157,10 @@ class Session(ClientContext):
         try:
             self.require(permission, *more)
         except RaftmqError as error:
-            self.counts.add(permission.method.name, error.reason)
+            self.counts.add(permission.method.path, error.reason)
             await self.audited(permission.method, permission.request, _raise(error))
 
-    async def change(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make a call that changes the cluster's metadata, and retry it during a failover."""
         return await self.call(method, request, int(METHOD_S * 1000), retry=True)
 
@@ -168,15 +168,15 @@ class Session(ClientContext):
 
     async def throttle_publish(self, size: int) -> None:
         """Wait until the client's quota allows it to publish `size` bytes."""
-        await self.calls.quotas.until_admitted(self.quota_principal, rpc_methods.PRODUCE.name, size)
+        await self.calls.quotas.until_admitted(self.quota_principal, rpc_methods.PRODUCE, size)
 
     def charge_delivery(self, size: int) -> float:
         """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
-        self.calls.quotas.answered(self.quota_principal, rpc_methods.RECEIVE.name, size)
+        self.calls.quotas.answered(self.quota_principal, rpc_methods.RECEIVE, size)
         return self.calls.quotas.fetch_allowance(self.quota_principal)
 
     async def wait_for_quota(self) -> None:
-        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE.name)
+        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE)
 
 
 async def _raise(error: RaftmqError) -> None:

@@ -11,9 +11,11 @@ import random
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import cross_protocol_queues, virtual_hosts
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
@@ -28,10 +30,8 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.node.broker.rpc_methods import Rpc
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import declarations, permissions
 from raftmq.protocols.amqp.declarations import (
@@ -375,7 +375,7 @@ class Topology:
         if not to_queue:
             _require_named(request.name)
         key = session.vhost.broker_name(request.name)
-        method: Rpc[Any, Any] = rpc_methods.BIND if is_bound else rpc_methods.UNBIND
+        method: AnyMethod = rpc_methods.BIND if is_bound else rpc_methods.UNBIND
         change = (exchanges_pb2.BindRequest if is_bound else exchanges_pb2.UnbindRequest)(
             exchange=session.vhost.broker_name(request.source), brief=True
         )

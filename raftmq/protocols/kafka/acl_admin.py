@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, rule_from_proto, rule_to_proto
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.auth_service import CATCH_UP_MS, RULES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn

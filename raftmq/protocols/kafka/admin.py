@@ -7,11 +7,11 @@ import shutil
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raftmq.common import rpc_methods
 from raftmq.core.records.batch import HEADER_BYTES
 from raftmq.errors import InvalidArgument, NotReady, RaftmqError, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.append_order import Turn
 from raftmq.protocols.kafka.session import Session

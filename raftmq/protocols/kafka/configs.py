@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import InvalidArgument, UnexpectedVersion
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.config_catalog import STORED
 from raftmq.protocols.kafka.session import Address, Response, Session

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from raftmq.common import rpc_methods
 from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition, numbers_by_topic
@@ -34,7 +35,6 @@ from raftmq.errors import (
     StaleMember,
     UnknownTopic,
 )
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, authorized_member
 from raftmq.protocols.kafka.session import Response, Session

@@ -16,10 +16,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common import rpc_methods
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView

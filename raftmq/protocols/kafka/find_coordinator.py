@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource, is_group_name
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.groups import GROUP_NAMES
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.rpc_methods import Rpc
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Address, Response, Session
@@ -50,7 +50,7 @@ class _Kind:
 
     topic: str
     ensure_topic: Callable[[int], Awaitable[None]]
-    method: Rpc[Any, Any]
+    method: AnyMethod
     """A client must be allowed to call this method for a name in order to learn its coordinator. As in Kafka, the
     permission to describe a group is also enough."""
     request: Callable[[str], Any]

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers

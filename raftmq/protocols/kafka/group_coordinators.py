@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.common.ids import GroupId, Term
+from raftmq.common.rpc import Method, RequestT
 from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.rpc_methods import RequestT, Rpc
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
 from raftmq.protocols.kafka.find_coordinator import coordinated_at
@@ -36,7 +36,7 @@ class GroupName(str):
     __slots__ = ()
 
 
-def authorized_group(method: Rpc[RequestT, Any], request: RequestT, session: Session) -> GroupName:
+def authorized_group(method: Method[RequestT, Any], request: RequestT, session: Session) -> GroupName:
     """Check that the client may call `method` with `request`, and return the request's consumer group name. A denial
     does not reveal whether the group exists.
     """

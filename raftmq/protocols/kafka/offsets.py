@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.commands import DeleteOffsets
 from raftmq.core.consumer_groups.group import ConsumerGroup
@@ -16,7 +17,6 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.feature_gates import KAFKA, OFFSETS_LEFT
 from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.feature_gates import KAFKA, KAFKA_NULLS
 from raftmq.core.records import kafka_batch
@@ -19,7 +20,6 @@ from raftmq.core.records.batch import (
     seal_batch,
 )
 from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError, UnknownProducer
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.net.event_loop_fairness import in_turn

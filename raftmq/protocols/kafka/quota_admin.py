@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import foreign_name_problem
 from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownNode
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.errors import ErrorCode, admin_error

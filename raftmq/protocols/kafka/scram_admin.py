@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.scram import verifier_of_salted_password
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn

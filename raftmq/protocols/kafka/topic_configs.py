@@ -18,12 +18,12 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from raftmq.common.rpc import Method, ResponseT
 from raftmq.common.settings_schema import AGE_MAX_MS, Setting, Value
 from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.raft.membership import majority
 from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.node.broker.rpc_methods import ResponseT, Rpc
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.config_catalog import (
     ALWAYS_FALSE,
@@ -217,7 +217,7 @@ _Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicR
 
 
 async def write(
-    session: Session, method: Rpc[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
+    session: Session, method: Method[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
 ) -> ResponseT:
     """Send the broker a request that creates a topic or changes its settings.
 

@@ -11,6 +11,7 @@ from uuid import UUID
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
@@ -18,7 +19,6 @@ from raftmq.core.metadata.cross_protocol_queues import KAFKA
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.admin import SIDE_BY_SIDE
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka import topic_configs

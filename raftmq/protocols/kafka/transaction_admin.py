@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import ProducerId
 from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.replica.leader.transactions import TransactionEnd

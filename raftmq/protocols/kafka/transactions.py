@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from raftmq.common import rpc_methods
 from raftmq.core.transactions.transaction import ID_EXPIRED
 from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2

@@ -25,13 +25,13 @@ from contextlib import suppress
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata.cross_protocol_queues import other_groups
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters

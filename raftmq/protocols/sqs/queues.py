@@ -7,13 +7,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.core.metadata.feature_gates import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols import privileged_calls

@@ -14,9 +14,8 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.queues.receive import BYTES_MAX, in_background, partition_of, release_unused
 from raftmq.protocols.client_context import CALL_MS, RETRY_PAUSE_S
 from raftmq.protocols.sqs import record_mapping, request_parameters

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 
+from raftmq.common import rpc_methods
 from raftmq.core.records.batch import partition_for_key, seal_batch
 from raftmq.core.records.header_signatures import SQS_SEAL
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import Queue
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing

@@ -6,13 +6,13 @@ Calls are made as the client's user, so ACLs, quotas and the audit log apply as 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import NotReady, UnexpectedVersion
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sqs import request_parameters
@@ -72,17 +72,17 @@ class Session(ClientContext):
 
     def _attempt(
         self,
-        name: str,
-        request: Any,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
         context: CallContext,
         group: GroupId | None,
         on_routed: Callable[[], None] | None = None,
-    ) -> Awaitable[Any]:
+    ) -> Awaitable[ResponseT]:
         """Make one attempt at a broker call. A call to a remote partition leader is watched for a leader change, but a
         call to this node is not.
         """
         is_local = group is not None and self.context.view.local_partitions.leads(group)
-        return super()._attempt(name, request, context, None if is_local else group, on_routed)
+        return super()._attempt(method, request, context, None if is_local else group, on_routed)
 
     # -- queues ------------------------------------------------------------------------------------------------------
 

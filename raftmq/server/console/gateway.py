@@ -15,8 +15,6 @@ from google.protobuf.message import Message
 from raftmq.common.auth.principals import Caller
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker import CallDispatcher
-from raftmq.node.broker.rpc_methods import Rpc
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.replica.resource_limits import Share
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.observe.authentication import caller_of
@@ -85,18 +83,18 @@ class Gateway:
 
     async def respond(self, request: web.Request) -> web.Response:
         name = f"{request.match_info['service']}.{request.match_info['method']}"
-        calls, full = self.calls(), full_name(name)
-        method = calls.methods.get(full)
-        if method is None:
+        calls, full = self.calls(), f"/raftmq.v1.{name.replace('.', '/')}"
+        entry = calls.methods.get(full)
+        if entry is None:
             kind = "is a streaming method: use gRPC" if full in calls.streams else "does not exist"
             raise Unimplemented(f"{name[:100]} {kind}")
         client = self.client(request, await caller_of(request, self._observed))
         if not client.is_admitted:
-            calls.check(full, None, client.caller)
+            calls.check(entry.method, None, client.caller)
         with Share(calls.budget, request.content_length or 0) as share:
             body = await read_body(request, BODY_BYTES_MAX, share.take)
-            message = await self._parsed(body, method.request_class())
-            response = await client.call(Rpc[Message, Message](full), message, CALL_MS)
+            message = await self._parsed(body, entry.method.request())
+            response = await client.call(entry.method, message, CALL_MS)
         # Programs get every field. The console polls often, and knows the default of a missing field.
         is_whole = request.headers.get("Prefer") != BRIEF
         text = json_format.MessageToJson(

@@ -6,10 +6,10 @@ import json
 
 from aiohttp import web
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
-from raftmq.node.broker import rpc_methods
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
 from raftmq.server.observe.endpoints import NO_STORE

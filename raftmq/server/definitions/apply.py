@@ -7,11 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.errors import AlreadyExists, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.server.definitions.resource_loader import (
     Identity,
     Resource,
@@ -23,7 +24,7 @@ from raftmq.server.definitions.resource_loader import (
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
-Call = Callable[[rpc_methods.Rpc[Any, Any], Any], Awaitable[Any]]
+Call = Callable[[AnyMethod, Any], Awaitable[Any]]
 """Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
 Inventory = dict[Identity, Mapping[str, Value]]
 """The resources of a cluster, with their settings."""

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_to_proto
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.virtual_hosts import VirtualHost, local_name
@@ -18,7 +19,6 @@ from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, compiled, validated
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.protocols.amqp.topology import queue_creation

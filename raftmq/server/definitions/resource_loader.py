@@ -9,16 +9,17 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import Value
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.errors import AmqpError
@@ -45,7 +46,7 @@ class Resource:
     title: str
     """The kind and the name, for users."""
     identity: Identity
-    method: rpc_methods.Rpc[Any, Any]
+    method: AnyMethod
     request: Callable[[int], Any] = field(repr=False)
     """Builds the request that creates the resource, for a cluster version. Hashing a password takes long, so this is
     called only if the resource is missing."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
+from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.monitoring.paging import ROWS_MAX
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.server.management.cluster_view import ClusterView, Row, only

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from operator import itemgetter
 
+from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, queue_type
 from raftmq.errors import Unavailable
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.monitoring.paging import ROWS_MAX
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.amqp.declarations import from_label

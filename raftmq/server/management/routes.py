@@ -15,10 +15,10 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
 from raftmq.server.management import connections, health, queues, status, topology, users

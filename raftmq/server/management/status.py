@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from raftmq.node.broker import rpc_methods
+from raftmq.common import rpc_methods
 from raftmq.protocols.amqp.connection import RABBITMQ_VERSION
 from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.server.management.health import listeners

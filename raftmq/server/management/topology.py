@@ -7,6 +7,7 @@ from contextlib import suppress
 from operator import itemgetter
 from urllib.parse import quote_plus
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata import virtual_hosts
@@ -15,7 +16,6 @@ from raftmq.core.metadata.exchanges import SNS, Binding
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.queue_groups import find
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, rule_from_proto
 from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.v1 import access_pb2, rules_pb2

@@ -13,11 +13,11 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
 from prometheus_client.registry import CollectorRegistry
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import ANONYMOUS, CallerKind
 from raftmq.common.process_layout import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.exposition import render
@@ -80,7 +80,7 @@ class Pages:
             if error is None:
                 if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.node_core is not None:
                     # While ACLs are not enforced, this records whom they would deny.
-                    self._observed.node_core.dispatcher.dry_run_acl(DESCRIBE_CLUSTER, caller)
+                    self._observed.node_core.dispatcher.dry_run_acl(rpc_methods.DESCRIBE_CLUSTER, caller)
                 return await page(request)
             text = f"{error.message}\n"
             if isinstance(error, Unauthenticated):

@@ -12,6 +12,7 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
 
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
@@ -157,7 +158,7 @@ class CompactionWorkload:
         request = broker_pb2.FetchRequest(
             topic=PRICES, partition=0, offset=at, max_bytes=max_bytes, any_replica=True, plain_records=True
         )
-        answer: broker_pb2.FetchResponse = await channel.call(channel.broker.Fetch, request, timeout_ms=2_000)
+        answer: broker_pb2.FetchResponse = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000)
         records = tuple(Keyed.of(stored.offset, stored.record) for stored in answer.records)
         history = self._cluster.checker.histories.of_partition(PRICES, 0)
         assert history is not None, "the topic is never deleted"

@@ -20,6 +20,7 @@ from raftmq.client._consume.membership import Partition as Position
 from raftmq.client.client import Client
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.types import ConsumedRecord
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import (
     DataLoss,
@@ -137,25 +138,25 @@ class _Calls(CoordinatorCalls):
         self._consumer = consumer
         self._history = history
 
-    async def call(self, select: Any, request: Any, **options: Any) -> Any:
+    async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
         if isinstance(request, groups_pb2.CommitOffsetsRequest):
-            return await self._commit(select, request, **options)
+            return await self._commit(method, request, **options)
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             question = self._history.asking()
-            answer = await super().call(select, request, **options)
+            answer = await super().call(method, request, **options)
             found = {Partition(committed.topic, committed.partition): committed.offset for committed in answer.offsets}
             asked = [Partition(topic.topic, number) for topic in request.topics for number in topic.partitions]
             self._history.answered(question, asked, found)
             return answer
-        return await super().call(select, request, **options)
+        return await super().call(method, request, **options)
 
-    async def _commit(self, select: Any, request: groups_pb2.CommitOffsetsRequest, **options: Any) -> Any:
+    async def _commit(self, method: AnyMethod, request: groups_pb2.CommitOffsetsRequest, **options: Any) -> Any:
         history = self._history
         offsets = {Partition(committed.topic, committed.partition): committed.offset for committed in request.offsets}
         starts = {Partition(*key) for key in self._consumer._taking if key not in self._consumer._commits.committed}
         commits = history.committing(request.member_id, request.member_epoch, offsets, starts)
         try:
-            answer = await super().call(select, request, **options)
+            answer = await super().call(method, request, **options)
         except RaftmqError as error:
             self._ended(commits, _answer_of(error), error.reason)
             raise

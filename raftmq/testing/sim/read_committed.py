@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftmq.client.types import ConsumedRecord
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, decode_records
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, RaftmqError
@@ -64,7 +65,7 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
         with_aborted=way.with_aborted,
     )
     request.max_wait.FromMilliseconds(wait_ms)
-    answer = await channel.call(channel.broker.Fetch, request, timeout_ms=2_000 + wait_ms)
+    answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000 + wait_ms)
     if way.plain:
         found = [Found(stored.offset, stored.record.value, 0) for stored in answer.records]
     else:

@@ -13,6 +13,7 @@ from itertools import count
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client.types import Acks, ConsumedRecord, NewRecord, PartitionOffsets, RecordReceipt
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
@@ -68,7 +69,7 @@ async def _send_under_id(
         attempts += 1
         channel = task.rng.choice(channels)
         try:
-            answer = await channel.call(channel.broker.Produce, request, timeout_ms=plan.timeout_ms)
+            answer = await channel.call(rpc_methods.PRODUCE, request, timeout_ms=plan.timeout_ms)
         except RaftmqError as error:
             task.oracle.counts[f"named {error.reason}"] += 1
             worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst
@@ -135,7 +136,7 @@ class _NamedSender:
             request.records.add(value=b"came second" if is_taken else send.value)
             request.record_ids.append(send.value.decode())
         try:
-            answer = await channel.call(channel.broker.Produce, request, timeout_ms=self._plan.timeout_ms)
+            answer = await channel.call(rpc_methods.PRODUCE, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError as error:
             self._task.oracle.counts[f"named {error.reason}"] += 1
             for send in sends:
@@ -208,7 +209,7 @@ class _ThinClient:
             no_forward=self._task.rng.random() < 0.1,
         )
         try:
-            answer = await channel.call(channel.broker.Produce, request, timeout_ms=self._plan.timeout_ms)
+            answer = await channel.call(rpc_methods.PRODUCE, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError as error:
             self._oracle.unsent(send, error)
         else:
@@ -223,7 +224,7 @@ class _ThinClient:
         """Request the end offset of the partition. The read is linearizable on any node."""
         since = self._oracle.asking()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
-        answer = await channel.call(channel.broker.ListOffsets, request, timeout_ms=self._plan.timeout_ms)
+        answer = await channel.call(rpc_methods.LIST_OFFSETS, request, timeout_ms=self._plan.timeout_ms)
         self._oracle.bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
@@ -245,7 +246,7 @@ class _ThinClient:
             any_replica=offset % 2 == 0,
         )
         try:
-            answer = await channel.call(channel.broker.Fetch, request, timeout_ms=self._plan.timeout_ms)
+            answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=self._plan.timeout_ms)
         except OffsetOutOfRange as error:
             if int(error.metadata["log_start_offset"]) > offset:
                 self._oracle.out_of_range(partition, offset, error)

@@ -8,7 +8,7 @@ request got no response.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 from raftmq.client._net import protobuf_conversion
 from raftmq.client.retry import with_outcome
 from raftmq.client.types import Acks, RecordReceipt
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.records.batch import FLAG_TRANSACTIONAL, make_batch
 from raftmq.errors import (
     FencedProducer,
@@ -69,7 +71,7 @@ class User:
         """Whether every call of the current epoch, other than writes, got a response."""
         self._shunned: set[int] = set()
         """Partitions at which a write of this epoch may still arrive, so that no other transaction may use them."""
-        self._past: list[tuple[Callable[[Any], Any], Any]] = []
+        self._past: list[tuple[AnyMethod, Any]] = []
         """Earlier calls, which may be replayed at any time."""
         self._claim: Claim | None = None
         self._opened = 0
@@ -141,8 +143,8 @@ class User:
     async def _replay_request(self) -> None:
         """Replay an earlier request, as if it had been delayed."""
         if self._past and self._rng.random() < self._plan.repeats:
-            select, request = self._rng.choice(self._past)
-            answer = await self._repeat(select, request)
+            method, request = self._rng.choice(self._past)
+            answer = await self._repeat(method, request)
             if isinstance(answer, transactions_pb2.EndTransactionResponse):
                 self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
 
@@ -160,7 +162,7 @@ class User:
         if self._claim is not None and request.producer_id:
             claim.invoked = self._claim.invoked  # it keeps its producer id
         self._claim = claim
-        answer = await self._ask(lambda node: node.transactions.BeginTransaction, request)
+        answer = await self._ask(rpc_methods.BEGIN_TRANSACTION, request)
         # With a producer id, the coordinator would recognize a repeated call.
         self._claim.may_come_again = not self._is_sure and not request.producer_id
         self._history.took_over(self._claim, self.name, answer.producer_id, answer.producer_epoch)
@@ -249,10 +251,10 @@ class User:
             await self._enlist(transaction, partition)
         again = form != "plain"
         if again:
-            self._remember(lambda node: node.broker.Produce, request)
-        answer = await self._ask(lambda node: node.broker.Produce, request, again=again, partition=partition)
+            self._remember(rpc_methods.PRODUCE, request)
+        answer = await self._ask(rpc_methods.PRODUCE, request, again=again, partition=partition)
         if again and rng.random() < self._plan.repeats:
-            await self._repeat(lambda node: node.broker.Produce, request, partition=partition)
+            await self._repeat(rpc_methods.PRODUCE, request, partition=partition)
         receipt = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)
         for position, at in enumerate(places):
             self._history.stored(unit, at, RecordReceipt(receipt, position))
@@ -266,7 +268,7 @@ class User:
         request.transaction.CopyFrom(transaction)
         request.transaction.enlisted = False
         request.partitions.add(topic=ORDERS, partition=partition)
-        await self._ask(lambda node: node.transactions.Enlist, request)
+        await self._ask(rpc_methods.ENLIST, request)
         self._enlisted.add(partition)
 
     # -- its end -----------------------------------------------------------------------------------------------------
@@ -277,9 +279,9 @@ class User:
         request = transactions_pb2.EndTransactionRequest(transaction=transaction, commit=commit, keep_epoch=keeps)
         if commit:
             self._history.committing(unit)
-        self._remember(lambda node: node.transactions.EndTransaction, request)
+        self._remember(rpc_methods.END_TRANSACTION, request)
         try:
-            answer = await self._ask(lambda node: node.transactions.EndTransaction, request)
+            answer = await self._ask(rpc_methods.END_TRANSACTION, request)
         except TransactionAborted:
             self._history.aborted(unit)
             raise
@@ -293,7 +295,7 @@ class User:
             return await self._abort_after_commit(unit, request)
         (self._history.committed if commit else self._history.aborted)(unit)
         if self._rng.random() < self._plan.repeats:
-            again = await self._repeat(lambda node: node.transactions.EndTransaction, request)
+            again = await self._repeat(rpc_methods.END_TRANSACTION, request)
             if again is not None:
                 self._history.told(self.name, self.life.id, again.producer_id, again.producer_epoch)
         if not keeps:
@@ -313,7 +315,7 @@ class User:
         self._history.counts["ends reversed"] += 1
         request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)
         try:
-            answer = await self._ask(lambda node: node.transactions.EndTransaction, request)
+            answer = await self._ask(rpc_methods.END_TRANSACTION, request)
         except FencedProducer:
             raise
         except PreconditionFailed:
@@ -322,9 +324,9 @@ class User:
         self._history.aborted(unit)
         return self._next(answer)
 
-    def _remember(self, select: Callable[[Any], Any], request: Any) -> None:
+    def _remember(self, method: AnyMethod, request: Any) -> None:
         if not self.life.keeps_epoch:
-            self._past = [*self._past[-9:], (select, request)]
+            self._past = [*self._past[-9:], (method, request)]
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
@@ -335,9 +337,7 @@ class User:
         else:
             self._shunned.add(partition)
 
-    async def _ask(
-        self, select: Callable[[Any], Any], request: Any, *, again: bool = True, partition: int | None = None
-    ) -> Any:
+    async def _ask(self, method: AnyMethod, request: Any, *, again: bool = True, partition: int | None = None) -> Any:
         """Call random nodes until one responds. If `again` is true, a call without a response may be retried.
 
         Raises the error of a rejection, with the combined outcome of all attempts, or CallTimedOut.
@@ -346,7 +346,7 @@ class User:
         while True:
             node = self._rng.choice(self._channels)
             try:
-                return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+                return await node.call(method, request, timeout_ms=self._plan.timeout_ms)
             except RaftmqError as error:
                 self._history.counts[f"transactions: {error.reason}"] += 1
                 is_doubtful |= error.outcome is not Outcome.NOT_APPLIED
@@ -360,12 +360,12 @@ class User:
                 raise CallTimedOut
             await asyncio.sleep(self._rng.uniform(0.002, 0.05))
 
-    async def _repeat(self, select: Callable[[Any], Any], request: Any, partition: int | None = None) -> Any:
+    async def _repeat(self, method: AnyMethod, request: Any, partition: int | None = None) -> Any:
         """Repeat a call as if its response had been lost. Returns None on any failure."""
         self._history.counts["calls of transactions repeated"] += 1
         node = self._rng.choice(self._channels)
         try:
-            return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+            return await node.call(method, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError as error:
             if error.outcome is not Outcome.NOT_APPLIED:
                 self._doubt(partition)

@@ -11,6 +11,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from raftmq.client.queue_admin import QueueSettings
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import RaftmqError
 from raftmq.testing.sim.client_history import Partition, Unit
 from raftmq.testing.sim.transaction_scenario import BILLING, ORDERS
@@ -60,29 +62,29 @@ class Biller(User):
         unit.acknowledged.update(dict.fromkeys(places, False))
         tokens = [message.token for message in messages]
         request = queue_pb2.AckRequest(topic=ORDERS, group=BILLING, tokens=tokens, transaction=transaction)
-        self._remember(lambda node: node.queue.Ack, request)
-        answer = await self._ask(lambda node: node.queue.Ack, request)
+        self._remember(rpc_methods.ACK, request)
+        answer = await self._ask(rpc_methods.ACK, request)
         failed = {failure.position for failure in answer.failures}
         unit.acknowledged.update((place, True) for position, place in enumerate(places) if position not in failed)
         if self._rng.random() < self._plan.repeats:
             release = queue_pb2.ReleaseRequest(topic=ORDERS, group=BILLING, tokens=tokens)
-            await self._try(lambda node: node.queue.Release, release)
+            await self._try(rpc_methods.RELEASE, release)
 
     async def _receive(self, partition: int) -> list[queue_pb2.QueueMessage]:
         """Receive messages. Some clients hold them for so long that they are delivered to another client."""
         request = queue_pb2.ReceiveRequest(topic=ORDERS, group=BILLING, partition=partition, max_messages=2)
-        answer = await self._try(lambda node: node.queue.Receive, request)
+        answer = await self._try(rpc_methods.RECEIVE, request)
         if answer is None:
             return []
         if answer.messages and self._rng.random() < 0.1:
             await asyncio.sleep(self._plan.lease_ms * self._rng.uniform(0.5, 1.5) / 1000)
         return list(answer.messages)
 
-    async def _try(self, select: Any, request: Any) -> Any:
+    async def _try(self, method: AnyMethod, request: Any) -> Any:
         """Make one attempt at a call outside the transaction. Returns None on any failure."""
         node = self._rng.choice(self._channels)
         try:
-            return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+            return await node.call(method, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError:
             return None
 
@@ -95,11 +97,11 @@ class Biller(User):
         if self.life.keeps_epoch:
             enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[group])
             enlist.transaction.enlisted = False
-            await self._ask(lambda node: node.transactions.Enlist, enlist)
+            await self._ask(rpc_methods.ENLIST, enlist)
         offset = self._history.new_offset()
         unit.offsets[offset] = False
         request = groups_pb2.CommitOffsetsRequest(group=group, transaction=transaction)
         request.offsets.add(topic=ORDERS, partition=0, offset=offset)
-        self._remember(lambda node: node.groups.CommitOffsets, request)
-        await self._ask(lambda node: node.groups.CommitOffsets, request)
+        self._remember(rpc_methods.COMMIT_OFFSETS, request)
+        await self._ask(rpc_methods.COMMIT_OFFSETS, request)
         unit.offsets[offset] = True

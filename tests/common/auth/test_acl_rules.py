@@ -25,7 +25,7 @@ from raftmq.core.metadata import acls
 from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed
-from raftmq.node.broker.security.authorizer import NEEDS
+from tests.support.rpc import METHODS
 
 READ, WRITE, CREATE, DESCRIBE = (
     int(operation) for operation in (Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE)
@@ -210,5 +210,5 @@ def test_a_token_may_name_a_user_like_a_subject() -> None:
 
 @pytest.mark.parametrize("resource", BASIC_RESOURCES)
 def test_the_checked_operations_are_those_that_methods_need(resource: Resource) -> None:
-    needed = {need.operation for needs in NEEDS.values() for need in needs or () if need.resource is resource}
+    needed = {need.operation for method in METHODS.values() for need in method.needs if need.resource is resource}
     assert sum(needed) == CHECKED_OPERATIONS[resource]

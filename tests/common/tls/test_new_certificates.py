@@ -11,6 +11,7 @@ import grpc
 from grpc import aio
 
 from raftmq.client._net.connection import Address, NodeChannel
+from raftmq.common import rpc_methods
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import Unavailable, Unimplemented
@@ -35,7 +36,7 @@ async def _reach(channel: NodeChannel) -> None:
     """Ask until the node answers, as clients do."""
     while True:
         try:
-            await channel.call(channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=5_000)
+            await channel.call(rpc_methods.GET_SERVER_INFO, broker_pb2.GetServerInfoRequest(), timeout_ms=5_000)
         except Unimplemented:
             return
         except Unavailable:

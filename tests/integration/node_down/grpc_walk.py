@@ -12,9 +12,9 @@ from grpc import aio
 from raftmq.common import grpc_status
 from raftmq.common.auth.scram import ClientExchange, make_verifiers
 from raftmq.common.protobuf_conversion import to_fields
+from raftmq.common.rpc import full_name, services
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
-from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.v1 import access_pb2, queue_pb2
 
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}

@@ -9,6 +9,7 @@ from typing import Any
 
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import GroupId
+from raftmq.common.rpc_methods import BY_PATH
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.request_validation import milliseconds
@@ -42,7 +43,7 @@ class Queues(Nodes):
         dispatcher = self.node_core(node or self.lead).dispatcher
 
         async def call() -> Any:
-            return await dispatcher.call(f"/raftmq.v1.{method}", request, CallContext.starting(90_000, NODE))
+            return await dispatcher.call(BY_PATH[f"/raftmq.v1.{method}"], request, CallContext.starting(90_000, NODE))
 
         return call()
 

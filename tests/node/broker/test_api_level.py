@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from raftmq.common.rpc import services
 from raftmq.node.broker.broker_service import API_LEVEL
-from raftmq.node.broker.dispatch.method_table import services
 
 ROOT = Path(__file__).parents[3]
 

@@ -19,6 +19,7 @@ from grpc import aio
 import raftmq
 import raftmq.blocking
 from raftmq.client._net import login
+from raftmq.common import rpc_methods
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.sessions import LIFETIME_S
 from raftmq.common.tls.certificate_authority import Authority, Use
@@ -147,7 +148,7 @@ async def test_whoever_has_a_token_ends_its_session(node: Node) -> None:
             token = str(dict(shown or ())["authorization"]).removeprefix("Bearer ")
             channel = anybody._metadata.channels()[0]
             for given in (token, token, "none at all"):
-                await channel.call(channel.access.Logout, access_pb2.LogoutRequest(token=given), timeout_ms=5_000)
+                await channel.call(rpc_methods.LOGOUT, access_pb2.LogoutRequest(token=given), timeout_ms=5_000)
             assert await billing.users.who_am_i() == "billing"
             assert session.metadata != shown, "the session has logged in again"
 
@@ -163,7 +164,7 @@ async def test_a_quota_is_that_of_the_user_whatever_the_client_id(node: Node) ->
         for who, refused in ((other, 0), (billing, 1)):
             channel = who._metadata.channels()[0]
             calls = [
-                channel.call(channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=5_000)
+                channel.call(rpc_methods.GET_SERVER_INFO, broker_pb2.GetServerInfoRequest(), timeout_ms=5_000)
                 for _ in range(10)
             ]
             answers = await asyncio.gather(*calls, return_exceptions=True)

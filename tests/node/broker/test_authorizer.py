@@ -11,15 +11,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.auth.producer_id_ownership import ProducerOwners
 from raftmq.common.auth.roles import Role, rules_of
 from raftmq.common.auth.scram import make_verifiers
+from raftmq.common.rpc import EVERY_NAME, Method
 from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.feature_gates import AMQP
@@ -28,11 +29,10 @@ from raftmq.core.metadata.users import UserSet
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
-from raftmq.node.broker.dispatch.method_table import full_name, services
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
-from raftmq.node.broker.security.authorizer import EVERY_NAME, ITSELF, LISTS, NEEDS, WAITING, Authorizer
+from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.settings import QueueSettings
 from raftmq.v1 import (
     access_pb2,
@@ -59,53 +59,18 @@ from tests.support.broker.authorizer import (
     refused,
 )
 from tests.support.broker.group_service import lead
+from tests.support.rpc import METHODS
 
 __all__ = ["guarded"]  # fixtures
 
 READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
-METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
 
 
-# -- the table ---------------------------------------------------------------------------------------------------------
-
-
-def test_every_method_has_a_row() -> None:
-    """A method without one is refused to everybody."""
-    assert sorted(NEEDS) == sorted(METHODS), (
-        "give each method what it needs in raftmq/node/broker/security/authorizer.py"
-    )
-    assert LISTS.keys() | WAITING <= METHODS.keys()
-
-
-def _has(message: Descriptor, path: str) -> bool:
-    name, _, rest = path.partition(".")
-    field = message.fields_by_name.get(name.removesuffix("[]"))
-    return (
-        field is not None
-        and field.is_repeated == name.endswith("[]")
-        and (_has(field.message_type, rest) if rest else field.message_type is None)
-    )
-
-
-def test_the_fields_of_the_table_exist() -> None:
-    for method, needs in NEEDS.items():
-        for need in needs or ():
-            assert (need.resource is Resource.CLUSTER) == (not need.field), method
-            assert not (need.field and METHODS[method].client_streaming), f"{method}: its requests are calls"
-            assert need.field in ("", EVERY_NAME) or _has(METHODS[method].input_type, need.field), (
-                f"{method}: {need.field}"
-            )
-    for method, lists in LISTS.items():
-        for rows, names in lists.items():
-            fields = (f"{rows}[]" if name == ITSELF else f"{rows}[].{name}" for name in names)
-            assert all(_has(METHODS[method].output_type, field) for field in fields), method
-
-
-async def test_a_method_without_a_row_is_refused(guarded: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert guarded.calls.authorizer is not None
-    monkeypatch.delitem(guarded.calls.authorizer._checks, "/raftmq.v1.Broker/GetServerInfo")
-    error = await refused(guarded, "Broker.GetServerInfo", broker_pb2.GetServerInfoRequest(), ADMIN)
-    assert isinstance(error, PermissionDenied)
+async def test_a_method_that_declares_no_permission_is_refused(guarded: Node) -> None:
+    undeclared = Method(broker_pb2.GetServerInfoRequest, broker_pb2.GetServerInfoResponse)
+    guarded.calls.check(rpc_methods.GET_SERVER_INFO, undeclared.request(), ADMIN)
+    with pytest.raises(PermissionDenied):
+        guarded.calls.check(undeclared, undeclared.request(), ADMIN)
 
 
 # -- what is answered --------------------------------------------------------------------------------------------------
@@ -289,9 +254,9 @@ async def test_a_producer_id_is_good_for_its_user_alone(guarded: Node) -> None:
 
 def _requests(method: str) -> Iterator[Message]:
     """Requests without names, with all names that the table knows, and with each of them alone."""
-    fields = [need.field for need in NEEDS[method] or () if need.field and need.field != EVERY_NAME]
+    fields = [need.field for need in METHODS[method].needs if need.field and need.field != EVERY_NAME]
     for named in ([], fields, *([field] for field in fields)):
-        request = GetMessageClass(METHODS[method].input_type)()
+        request = METHODS[method].request()
         for field in named:
             fill(request, field, "single")
         for option in request.DESCRIPTOR.fields if named else ():  # partitions and offsets are required there
@@ -305,7 +270,7 @@ async def _said(node: Node, clock: LoopClock, method: str, caller: Caller) -> li
     answers = []
     for request in _requests(method):
         with suppress(RaftmqError), clock.hurried():  # some wait for what no fake has
-            answers.append(GetMessageClass(METHODS[method].output_type).FromString(
+            answers.append(GetMessageClass(METHODS[method].response.DESCRIPTOR).FromString(
                 await called(node, method, request, caller)
             ))  # fmt: skip
     return answers
@@ -329,16 +294,16 @@ async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock
     beat = groups_pb2.HeartbeatRequest(group="single", member_id="m", topics=["single", "orders"])
     await called(guarded, "Groups.Heartbeat", beat, ADMIN)
     told = set()
-    known = guarded.calls.methods
-    for name in [name for name, method in METHODS.items() if (row := known.get(full_name(method))) and row.entry.reads]:
+    lists = {name: method.filters for name, method in METHODS.items() if method.filters}
+    for name in [name for name, method in METHODS.items() if method.reads]:
         if any(b"orders" in answer.SerializeToString() for answer in await _said(guarded, clock, name, ADMIN)):
             told.add(name)
         for answer in await _said(guarded, clock, name, BILLING):
             assert b"orders" not in answer.SerializeToString(), f"{name}: {answer}"
-            if name in LISTS and hasattr(answer, "total"):
-                (rows,) = {path for path in LISTS[name] if "[]" not in path}
+            if name in lists and hasattr(answer, "total"):
+                (rows,) = {path for path in lists[name] if "[]" not in path}
                 assert answer.total == len(getattr(answer, rows)), f"{name}: {answer}"
-    assert LISTS.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
+    assert lists.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
 
 
 async def test_the_slowest_group_is_one_that_may_be_seen(guarded: Node) -> None:

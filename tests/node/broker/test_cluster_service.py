@@ -10,13 +10,14 @@ import pytest
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client.types import ClusterVersion, VersionHold
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, StoreId
 from raftmq.core.metadata.feature_gates import Hold
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import Unavailable
 from raftmq.node.broker import CallDispatcher, Forwarder
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER, OtherNodes, SecurityStatus
+from raftmq.node.broker.cluster_service import OtherNodes, SecurityStatus
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
@@ -226,7 +227,9 @@ async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
         assert (error.reason, error.field) == ("UNKNOWN_NODE", "node_id")
         request.node_id = 1
         with pytest.raises(Unavailable, match="it reached node 2"):
-            await nodes[1].calls.serve(DESCRIBE_CLUSTER, request.SerializeToString(), None, ANONYMOUS, forwarded=True)
+            await nodes[1].calls.serve(
+                rpc_methods.DESCRIBE_CLUSTER.path, request.SerializeToString(), None, ANONYMOUS, forwarded=True
+            )
 
 
 async def test_the_leader_of_what_raftmq_keeps_for_itself_is_moved_like_any_other(node: Node) -> None:

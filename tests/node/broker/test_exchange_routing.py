@@ -21,22 +21,14 @@ from raftmq.node.broker.dispatch.routing import may_route_again, route
 ME, OTHER = NodeId(1), NodeId(2)
 
 
-@pytest.mark.parametrize("no_forward", [False, True])
-@pytest.mark.parametrize("forwarded", [False, True])
-@pytest.mark.parametrize("leader", [None, ME, OTHER])
-def test_a_leader_answers_whatever_else_is_said(leader: NodeId | None, forwarded: bool, no_forward: bool) -> None:
-    known = None if leader is None else (leader, Term(3))
-    assert route(ME, leads=True, leader=known, no_forward=no_forward, forwarded=forwarded) == ME
-
-
 def test_another_leader_gets_the_call() -> None:
-    assert route(ME, leads=False, leader=(OTHER, Term(3)), no_forward=False, forwarded=False) == OTHER
+    assert route(ME, leader=(OTHER, Term(3)), no_forward=False, forwarded=False) == OTHER
 
 
 @pytest.mark.parametrize(("no_forward", "forwarded"), [(True, False), (False, True), (True, True)])
 def test_a_call_takes_no_second_hop_and_none_that_is_not_wanted(no_forward: bool, forwarded: bool) -> None:
     with pytest.raises(NotLeader) as refused:
-        route(ME, leads=False, leader=(OTHER, Term(3)), no_forward=no_forward, forwarded=forwarded)
+        route(ME, leader=(OTHER, Term(3)), no_forward=no_forward, forwarded=forwarded)
     assert refused.value.outcome is Outcome.NOT_APPLIED
     assert refused.value.metadata == {"leader_node": "2", "leader_epoch": "3"}
 
@@ -47,7 +39,7 @@ def test_without_a_leader_nobody_gets_the_call(
     leader: tuple[NodeId, Term] | None, no_forward: bool, forwarded: bool
 ) -> None:
     with pytest.raises(NoLeader) as refused:
-        route(ME, leads=False, leader=leader, no_forward=no_forward, forwarded=forwarded)
+        route(ME, leader=leader, no_forward=no_forward, forwarded=forwarded)
     assert refused.value.outcome is Outcome.NOT_APPLIED
 
 

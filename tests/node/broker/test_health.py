@@ -12,8 +12,8 @@ from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from raftmq.common.rpc import services
 from raftmq.node.broker import ClientServer
-from raftmq.node.broker.dispatch.method_table import services
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node
 
 SERVING = health_pb2.HealthCheckResponse.SERVING

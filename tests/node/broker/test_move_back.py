@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
-from raftmq.node.broker import rpc_methods
 from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
@@ -46,10 +46,10 @@ def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
     dispatcher = queues.node_core(queues.lead).dispatcher
     call = dispatcher.call
 
-    async def failing(name: str, *arguments: Any) -> Any:
-        if name == rpc_methods.ACK.name:
+    async def failing(method: object, *arguments: Any) -> Any:
+        if method is rpc_methods.ACK:
             raise Unavailable("the leader is gone")
-        return await call(name, *arguments)
+        return await call(method, *arguments)
 
     with monkeypatch.context() as patch:
         patch.setattr(dispatcher, "call", failing)

@@ -25,6 +25,7 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection, running
 from tests.node.broker.fakes import FakeQueues
+from tests.support.rpc import METHODS
 
 TOKEN = pack_token(0, 1, 7, bytes(16))
 STRANGE = pack_token(99, 1, 7, bytes(16))
@@ -166,7 +167,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
 async def told(node: Node, name: str, request: Any) -> RaftmqError:
     """Why the request is refused by a node that need ask nobody."""
     with pytest.raises(RaftmqError) as refused:
-        await node.calls.target(f"/raftmq.v1.Queue/{name}", request, CallContext.starting(10_000, ANONYMOUS))
+        await node.calls.target(METHODS[f"Queue.{name}"], request, CallContext.starting(10_000, ANONYMOUS))
     assert refused.value.outcome is Outcome.NOT_APPLIED
     return refused.value
 
@@ -182,7 +183,7 @@ async def test_names_are_looked_up(node: Node, name: str) -> None:
     assert (await told(node, name, asked(name, topic="nope"))).reason == "UNKNOWN_TOPIC"
     if name == "CancelScheduled":  # without a group it is about all of them
         await node.calls.target(
-            "/raftmq.v1.Queue/CancelScheduled", asked(name, group=""), CallContext.starting(9, ANONYMOUS)
+            METHODS["Queue.CancelScheduled"], asked(name, group=""), CallContext.starting(9, ANONYMOUS)
         )
     else:
         assert (await told(node, name, asked(name, group=""))).field == "group"
@@ -194,7 +195,7 @@ async def test_names_are_looked_up(node: Node, name: str) -> None:
 
 @pytest.mark.parametrize("name", list(GOOD))
 async def test_what_is_right_is_not_refused(node: Node, name: str) -> None:
-    await node.calls.target(f"/raftmq.v1.Queue/{name}", asked(name), CallContext.starting(10_000, ANONYMOUS))
+    await node.calls.target(METHODS[f"Queue.{name}"], asked(name), CallContext.starting(10_000, ANONYMOUS))
 
 
 def test_every_field_has_a_row() -> None:

@@ -14,9 +14,10 @@ from grpc import aio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.grpc_status import DETAILS_TRAILER
 from raftmq.common.ids import GroupId
+from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.exchanges import Binding, ExchangeDeclared, ExchangeKind, bind
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet
 from raftmq.errors import InvalidArgument, Outcome, QuotaExceeded
@@ -27,8 +28,8 @@ from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeCluster, image_of
 
-PRODUCE, FETCH, LIST = "/raftmq.v1.Broker/Produce", "/raftmq.v1.Broker/Fetch", "/raftmq.v1.Broker/ListOffsets"
-WORK = "/raftmq.v1.Queue/Work"
+PRODUCE, FETCH, LIST = rpc_methods.PRODUCE, rpc_methods.FETCH, rpc_methods.LIST_OFFSETS
+WORK = rpc_methods.WORK
 
 
 @given(
@@ -64,7 +65,7 @@ class Setting:
     def set(self, *quotas: ClientQuotaSet) -> None:
         self.cluster.image = replace(self.cluster.image, quotas={quota.client_id: quota for quota in quotas})
 
-    def refused(self, client: str, method: str, size: int = 10) -> QuotaExceeded:
+    def refused(self, client: str, method: AnyRpc, size: int = 10) -> QuotaExceeded:
         with pytest.raises(QuotaExceeded) as caught:
             self.quotas.admit(client, method, size)
         return caught.value
@@ -129,8 +130,8 @@ def test_a_debt_ends_with_its_quota() -> None:
 def test_whoever_sets_quotas_cannot_be_locked_out() -> None:
     setting = Setting(ClientQuotaSet(DEFAULT, requests_per_s=1))
     for _ in range(10):
-        setting.quotas.admit("app", "/raftmq.v1.Admin/SetQuota", 10)
-        setting.quotas.admit("app", "/raftmq.v1.Cluster/DescribeCluster", 10)
+        setting.quotas.admit("app", rpc_methods.SET_QUOTA, 10)
+        setting.quotas.admit("app", rpc_methods.DESCRIBE_CLUSTER, 10)
 
 
 def test_buckets_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

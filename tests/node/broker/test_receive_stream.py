@@ -11,7 +11,7 @@ import pytest
 
 from raftmq.client._net import receive_streams
 from raftmq.client._net.connection import Address, NodeChannel
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import DeadlineExceeded, InvalidArgument, MemoryPressure, QueuePaused
 from raftmq.node.broker.queues import worker_stream
@@ -65,7 +65,7 @@ class Worker:
     async def receive(self, attempt_id: str = "id", *, wait_ms: int = 0, timeout_ms: int = TIMEOUT_MS) -> int:
         request = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0, attempt_id=attempt_id)
         request.max_wait.FromMilliseconds(wait_ms)
-        response = await self.channel.call(self.channel.queue.Receive, request, timeout_ms=timeout_ms)
+        response = await self.channel.call(rpc_methods.RECEIVE, request, timeout_ms=timeout_ms)
         return int(response.messages[0].offset)
 
     async def blocked(self, queue: Queue, timeout_ms: int = TIMEOUT_MS) -> asyncio.Task[int]:
@@ -197,7 +197,7 @@ async def test_a_node_that_shuts_down_answers_the_call_in_flight(worker: Worker,
 
 async def test_an_idle_stream_is_closed(worker: Worker, queue: Queue) -> None:
     call = await worker.blocked(queue)
-    streams = worker.channel._links[0].receives(worker.channel.queue)
+    streams = worker.channel._links[0].receives()
     queue.is_open.set()
     await call
     streams._close_unused()

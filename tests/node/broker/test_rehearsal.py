@@ -6,8 +6,8 @@ from raftmq.common.auth.acl_rules import Operation, Resource, Rule, Rules, with_
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.node.broker.security.acl_dry_run import HOSTS_KEPT_S, MISSING_MAX, USERS_KEPT_S, AclDryRun
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, queue_pb2
+from tests.support.rpc import METHODS
 
 BILLING = Caller.user("billing")
 READ, WRITE, DESCRIBE, ALTER = (
@@ -22,7 +22,7 @@ class DryRunRecorder:
         self.acl_dry_run = AclDryRun(lambda: self.rules, lambda: self.now)
 
     def look(self, method: str, request: object, caller: Caller = BILLING) -> None:
-        self.acl_dry_run.look(full_name(method), request, caller)
+        self.acl_dry_run.look(METHODS[method], request, caller)
 
     @property
     def missing(self) -> list[Rule]:

@@ -15,10 +15,11 @@ from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import PermissionDenied
-from raftmq.node.broker.security.authorizer import Authorizer, full_name
+from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, groups_pb2, queue_pb2
 from tests.node.broker.fakes import image_of, topic_record
+from tests.support.rpc import METHODS
 
 KEPT_ALL = topic_record("kept", [1])
 A_DAY = replace(
@@ -49,9 +50,9 @@ def authorizer() -> Authorizer:
 
 
 def is_allowed(authorizer: Authorizer, method: str, request: Any) -> bool:
-    authorizer.check(full_name(method), request, Caller.user("admin"))
+    authorizer.check(METHODS[method], request, Caller.user("admin"))
     try:
-        authorizer.check(full_name(method), request, OPERATOR)
+        authorizer.check(METHODS[method], request, OPERATOR)
     except PermissionDenied as error:
         if not error.message.endswith(": this request would remove records"):
             raise

@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 from grpc.aio import EOF  # type: ignore[attr-defined]
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.records.batch import decode_records, make_batch
 from raftmq.errors import (
@@ -21,7 +22,6 @@ from raftmq.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from raftmq.node.broker.fetch import FETCH
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, rejection
 from tests.node.broker.fakes import FakeHost, image_of, topic_record
@@ -277,7 +277,7 @@ async def test_a_node_that_does_not_lead_asks_the_one_that_does(pair: tuple[Node
     answer = await call.read()
     assert isinstance(answer, broker_pb2.SubscribeResponse)
     assert (offsets(answer.batches), answer.header.node_id) == ([0, 3, 6], 2)
-    assert {hop[:2] for hop in first.hops} == {(2, FETCH)}
+    assert {hop[:2] for hop in first.hops} == {(2, rpc_methods.FETCH.path)}
     call.cancel()
 
 

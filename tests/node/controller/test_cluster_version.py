@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind, declare_exchange
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, Hold, VersionStatus
@@ -54,8 +55,8 @@ def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> N
             ("Exchanges/Bind", exchanges_pb2.BindRequest(exchange="x", binding={"label": "text"})),
         ):
             with pytest.raises(ClusterTooOld):
-                asked._responders(f"/raftmq.v1.{method}", request)
-        assert asked._responders("/raftmq.v1.Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t")) is not None
+                asked._responders(rpc_methods.BY_PATH[f"/raftmq.v1.{method}"], request)
+        assert asked._responders(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name="t")) is not None
 
 
 def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: set[int]) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import ClusterVersionRaised
@@ -15,7 +16,6 @@ from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker.deduplication import former_counts
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.produce import PRODUCE
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.fakes import topic_record
 from tests.node.controller.nodes import Nodes, running
@@ -80,7 +80,9 @@ def produce(cluster: Nodes, message_id: str, *keys: bytes) -> dict[int, tuple[in
 
     async def call() -> broker_pb2.ProduceResponse:
         context = CallContext.starting(10_000, NODE)
-        response: broker_pb2.ProduceResponse = await cluster.node_core(node).dispatcher.call(PRODUCE, request, context)
+        response: broker_pb2.ProduceResponse = await cluster.node_core(node).dispatcher.call(
+            rpc_methods.PRODUCE, request, context
+        )
         return response
 
     answer = cluster.do(node, call())

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 from pamqp.commands import Basic, Exchange, Queue
 
+from raftmq.common import rpc_methods
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed
 from raftmq.node.controller.controller import Controller
 from raftmq.settings import QueueSettings
@@ -188,9 +189,9 @@ def test_a_recreated_virtual_host_shares_nothing_with_the_old_one(cluster: Front
             async with stalled(cluster, 3):
                 node = cluster.sim.channels()[0]  # the client might ask the stalled one
                 deletion = admin_pb2.DeleteVirtualHostRequest(name=vhost, force=True)
-                await node.call(node.admin.DeleteVirtualHost, deletion, timeout_ms=10_000)
+                await node.call(rpc_methods.DELETE_VIRTUAL_HOST, deletion, timeout_ms=10_000)
                 creation = admin_pb2.CreateVirtualHostRequest(name=vhost)
-                await node.call(node.admin.CreateVirtualHost, creation, timeout_ms=10_000)
+                await node.call(rpc_methods.CREATE_VIRTUAL_HOST, creation, timeout_ms=10_000)
                 new = await stack.enter_async_context(cluster.amqp(1, vhost))
                 await new.declare("orders", lasts=durable)
                 await new.publish("orders", b"of the new tenant")
@@ -251,7 +252,7 @@ def test_a_node_with_old_metadata_does_not_reach_the_next_tenant(
                 patch.setattr(Controller, "image", property(lambda it: kept if it is late.controller else current(it)))
                 node = cluster.sim.channels()[0]
                 deletion = admin_pb2.DeleteVirtualHostRequest(name=vhost, force=True)
-                await node.call(node.admin.DeleteVirtualHost, deletion, timeout_ms=10_000)
+                await node.call(rpc_methods.DELETE_VIRTUAL_HOST, deletion, timeout_ms=10_000)
                 new = await tenant(stack, b"of the new tenant")
                 patch.setattr(late.dispatcher, "_leader", leader_of_new_queue)  # as if it had led the old one
                 if action == "publish":

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.records.batch import make_batch
 from raftmq.core.records.kafka_batch import split_batches
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.fetches import POLLS, WAIT_MAX_MS, FetchHandler
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.clock import LoopClock
@@ -26,7 +26,7 @@ class Log:
         self._batch = make_batch([types_pb2.Record(value=b"an order")])
 
     async def call(
-        self, _method: rpc_methods.Rpc[Any, Any], request: broker_pb2.FetchRequest, _within_ms: int
+        self, _method: AnyMethod, request: broker_pb2.FetchRequest, _within_ms: int
     ) -> broker_pb2.FetchResponse:
         self.records += 1
         end = min(self.records, request.offset + request.max_bytes // 100)
@@ -83,7 +83,7 @@ class InTransactions:
         self.asked: list[broker_pb2.FetchRequest] = []
 
     async def call(
-        self, _method: rpc_methods.Rpc[Any, Any], request: broker_pb2.FetchRequest, _within_ms: int
+        self, _method: AnyMethod, request: broker_pb2.FetchRequest, _within_ms: int
     ) -> broker_pb2.FetchResponse:
         self.asked.append(broker_pb2.FetchRequest.FromString(request.SerializeToString()))
         decided = request.isolation == types_pb2.ISOLATION_LEVEL_READ_COMMITTED

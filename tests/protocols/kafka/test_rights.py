@@ -9,10 +9,10 @@ from typing import Any, cast
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import Caller
 from raftmq.config import parse
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.metadata.feature_gates import LARGE_BATCHES, SMALL_BATCH_BYTES
 from raftmq.core.metadata.topics import TopicPolicy, with_defaults
 from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.config_catalog import ConfigSource
 from raftmq.protocols.kafka.topic_configs import describe, has_time_of_append, read, write
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
@@ -118,9 +118,7 @@ class Old:
         self._version = version
         self.calls = SimpleNamespace(cluster_version=version)
 
-    async def call(
-        self, _method: rpc_methods.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int
-    ) -> dict[str, Any]:
+    async def call(self, _method: AnyMethod, request: admin_pb2.CreateTopicRequest, _within_ms: int) -> dict[str, Any]:
         given: dict[str, Any] = TOPIC_SETTINGS.given(request)
         is_large = request.max_batch_bytes > SMALL_BATCH_BYTES
         if max(TOPIC_SETTINGS.since(TopicSettings(**given)), LARGE_BATCHES * is_large) > self._version:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.errors import AlreadyExists, InvalidArgument, NoLeader, PreconditionFailed
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.topics import TopicHandlers
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -26,9 +26,7 @@ class Controller:
     def __init__(self, bare: Exception) -> None:
         self._bare = bare
 
-    async def call(
-        self, _method: rpc_methods.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int = 0
-    ) -> Any:
+    async def call(self, _method: AnyMethod, request: admin_pb2.CreateTopicRequest, _within_ms: int = 0) -> Any:
         is_bare = request == admin_pb2.CreateTopicRequest(name=request.name, validate_only=True)
         raise self._bare if is_bare else InvalidArgument("too many", field="partitions")
 
@@ -55,7 +53,7 @@ async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_agai
     class Nobody:
         calls = CALLS
 
-        async def call(self, _method: rpc_methods.Rpc[Any, Any], _request: Any, _within_ms: int = 0) -> Any:
+        async def call(self, _method: AnyMethod, _request: Any, _within_ms: int = 0) -> Any:
             raise NoLeader("an election takes a second or two")
 
     topic = SimpleNamespace(name="orders", num_partitions=1, replication_factor=3, assignments=[], configs=[])
@@ -74,7 +72,7 @@ async def test_a_client_is_never_told_that_there_are_no_nodes(monkeypatch: pytes
     answers = [broker_pb2.GetMetadataResponse(nodes=nodes) for nodes in ([], [fenced], [fenced], [served])]
 
     class Starting:
-        async def call(self, _method: rpc_methods.Rpc[Any, Any], _request: Any) -> Any:
+        async def call(self, _method: AnyMethod, _request: Any) -> Any:
             return answers.pop(0)
 
     handlers = TopicHandlers(lambda _: ("127.0.0.1", 9092), TopicPolicy(), creates=True)

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.errors import (
     FencedProducer,
@@ -20,7 +22,6 @@ from raftmq.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
@@ -40,18 +41,18 @@ class FakeSession:
         self._answers = answers
         self.calls: list[Any] = []
 
-    async def call(self, method: rpc_methods.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
+    async def call(self, method: AnyMethod, request: Any, within_ms: int = 0) -> Any:
         self.calls.append(type(request).FromString(request.SerializeToString()))
-        answer = self._answers[method.name.rpartition("/")[2]]
+        answer = self._answers[method.path.rpartition("/")[2]]
         answer = answer(request) if callable(answer) else answer
         if isinstance(answer, RaftmqError):
             raise answer
         return answer
 
-    def audited(self, _method: rpc_methods.Rpc[Any, Any], _request: Any, operation: Any) -> Any:
+    def audited(self, _method: AnyMethod, _request: Any, operation: Any) -> Any:
         return operation
 
-    def authorize(self, method: rpc_methods.Rpc[Any, Any], request: Any) -> None:
+    def authorize(self, method: AnyMethod, request: Any) -> None:
         if method is rpc_methods.PRODUCE and request.topic in self._forbidden:
             raise PermissionDenied("no")
 

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource, Rule, rule_to_proto
 from raftmq.common.auth.principals import NODE
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import Unavailable
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.definitions.apply import Call, apply_resources
@@ -58,7 +59,7 @@ def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
 
 
 def test_a_policy_waits_for_the_one_that_exempts_queues_from_it(cluster: FrontEndCluster, tmp_path: Path) -> None:
-    async def call(method: rpc_methods.Rpc[Any, Any], request: Any) -> Any:
+    async def call(method: AnyMethod, request: Any) -> Any:
         if method is rpc_methods.SET_POLICY and request.policy.name == "keep":
             raise Unavailable("the controller has no leader")
         return await broker(cluster)(method, request)

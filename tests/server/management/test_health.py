@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext

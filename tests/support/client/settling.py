@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
 
 from raftmq.client._net.router import ClusterClock, Router
 from raftmq.client._queue.acknowledgements import Settler
@@ -23,8 +22,7 @@ class ScriptedRouter:
         self.metadata = SimpleNamespace(clock=ClusterClock())
         self._answers = list(answers)
 
-    async def to_partition(self, _topic: str, _partition: int, select: Any, *_: object, **__: object) -> Any:
-        select(Mock())
+    async def to_partition(self, _topic: str, _partition: int, *_: object, **__: object) -> Any:
         answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
         if isinstance(answer, RaftmqError):
             raise answer

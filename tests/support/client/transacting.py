@@ -23,12 +23,12 @@ class Ledger(Coordinator):
         self.rejection: errors.RaftmqError | None = None
         self.before_commit: Callable[[], object] = lambda: None
 
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         for identity, offset in self._pending:
             if identity in self._transactions.committed:
                 self.committed = max(self.committed, offset)
         if not isinstance(request, groups_pb2.CommitOffsetsRequest) or not request.HasField("transaction"):
-            return await super().once(select, request, timeout_ms=timeout_ms)
+            return await super().once(method, request, timeout_ms=timeout_ms)
         self.before_commit()
         [one] = request.offsets
         if self.rejection is not None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from raftmq.common.auth.principals import NODE
+from raftmq.common.rpc_methods import BY_PATH
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from tests.node.controller.nodes import Nodes
 
 
 async def ask(cluster: Nodes, node: int, method: str, request: Any) -> Any:
     context = CallContext.starting(50_000, NODE)
-    return await cluster.node_core(node).dispatcher.call(f"/raftmq.v1.{method}", request, context)
+    return await cluster.node_core(node).dispatcher.call(BY_PATH[f"/raftmq.v1.{method}"], request, context)
 
 
 def call(cluster: Nodes, node: int, method: str, request: Any) -> Any:

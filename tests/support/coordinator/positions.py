@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.commands import Change, Commit
@@ -12,7 +13,6 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC, INTERNAL_PARTITIONS, CreateTopic
 from raftmq.core.records.batch import partition_for_key
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.settings import DepthLimit, QueueSettings, TopicSettings
 from raftmq.v1 import cluster_pb2
@@ -69,7 +69,9 @@ class Cluster(Nodes):
     def restraints(self) -> list[cluster_pb2.Restraint]:
         """What the partition's leader says of who holds producers back."""
         lead = self.leader(GROUP)
-        answer = self.do(lead, self.node_core(lead).dispatcher.serve(DESCRIBE_CLUSTER, b"", 5_000, ANONYMOUS))
+        answer = self.do(
+            lead, self.node_core(lead).dispatcher.serve(rpc_methods.DESCRIBE_CLUSTER.path, b"", 5_000, ANONYMOUS)
+        )
         return list(cluster_pb2.DescribeClusterResponse.FromString(answer).view.restraints)
 
     def keep_for_all(self) -> None:

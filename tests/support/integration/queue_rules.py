@@ -9,6 +9,7 @@ from raftmq.client import Client
 from raftmq.client.queue_admin import QueueCounts, QueueSettings
 from raftmq.v1 import queue_pb2
 from tests.integration.workload import until
+from tests.support.rpc import METHODS
 
 GROUP = "workers"
 TIMEOUT_MS = 60_000
@@ -30,9 +31,7 @@ async def fill(client: Client, name: str, values: Sequence[bytes]) -> None:
 
 async def ask(client: Client, name: str, method: str, request: Any) -> Any:
     """One call to the leader of the partition."""
-    return await client._router.to_partition(
-        name, 0, lambda node: getattr(node.queue, method), request, timeout_ms=TIMEOUT_MS
-    )
+    return await client._router.to_partition(name, 0, METHODS[f"Queue.{method}"], request, timeout_ms=TIMEOUT_MS)
 
 
 async def messages(

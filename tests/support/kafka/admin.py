@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.common.rpc import AnyMethod
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import RaftmqError
-from raftmq.node.broker import rpc_methods
 
 CLUSTER = """
 cluster: test
@@ -28,13 +28,13 @@ class FakeSession:
         self._answers = answers
         self.calls = Calls()
 
-    async def call(self, method: rpc_methods.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
+    async def call(self, method: AnyMethod, request: Any, within_ms: int = 0) -> Any:
         self.calls.append(request)
-        answer = self._answers[method.name.rpartition("/")[2]]
+        answer = self._answers[method.path.rpartition("/")[2]]
         answer = answer.pop(0) if isinstance(answer, list) else answer
         if isinstance(answer, RaftmqError):
             raise answer
         return answer
 
-    def authorize(self, method: rpc_methods.Rpc[Any, Any], request: Any) -> None:
+    def authorize(self, method: AnyMethod, request: Any) -> None:
         self.calls.append(request)

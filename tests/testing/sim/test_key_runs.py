@@ -127,12 +127,12 @@ def test_nothing_is_done_behind_an_acknowledgement_that_fails(
     """The program has had the later ones by then. All of them come again."""
     call, lost = Settler._call, list[Any]()
 
-    async def losing(self: Settler, select: Any, request: Any) -> Any:
+    async def losing(self: Settler, method: Any, request: Any) -> Any:
         if isinstance(request, queue_pb2.AckRequest) and not lost:
             lost.append(request)
             await asyncio.sleep(0.5)
             raise raftmq.errors.Unavailable("as planned")
-        return await call(self, select, request)
+        return await call(self, method, request)
 
     async def handle(message: raftmq.QueueMessage) -> None:
         await asyncio.sleep(0.01)

@@ -9,6 +9,7 @@ import pytest
 
 from raftmq.client._net.receive_streams import IDLE_S
 from raftmq.client.types import NewRecord
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from raftmq.testing.sim.exhaustive_scenarios import small_plan
@@ -54,7 +55,7 @@ class Backlog:
     def receive(self, max_messages: int = 1) -> list[int]:
         """Send one Receive call, and return the offsets of its messages."""
         request = queue_pb2.ReceiveRequest(topic="t0", group="g", partition=0, worker="w", max_messages=max_messages)
-        call = self._channel.call(self._channel.queue.Receive, request, timeout_ms=1_000)
+        call = self._channel.call(rpc_methods.RECEIVE, request, timeout_ms=1_000)
         return [message.offset for message in self.cluster.finish(self.process, call).messages]
 
     @property

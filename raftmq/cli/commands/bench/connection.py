@@ -19,6 +19,7 @@ from raftmq.cli.commands.bench.machine_baseline import OPTIONS
 from raftmq.client import Client
 from raftmq.client._net.connection import NodeChannel, parse_addresses
 from raftmq.client._net.login import Metadata, session_of
+from raftmq.common import rpc_methods
 from raftmq.common.tls.client import Credentials, open_channel
 from raftmq.v1 import broker_pb2
 
@@ -53,7 +54,7 @@ async def _identity(address: str) -> Metadata | None:
     node = NodeChannel(parse_addresses(address)[0], session, credentials)
     try:
         # The client logs in if the node requires it.
-        await node.call(node.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=SIGN_IN_MS)
+        await node.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=SIGN_IN_MS)
         return session.metadata
     finally:
         await node.close()

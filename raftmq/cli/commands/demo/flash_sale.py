@@ -20,6 +20,7 @@ from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client.queue import QueueMessage
+from raftmq.common import rpc_methods
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.v1 import broker_pb2, types_pb2
@@ -156,7 +157,7 @@ class FlashSale:
         records = [types_pb2.Record(value=str(number).encode().ljust(RECORD_BYTES)) for number in numbers]
         request = broker_pb2.ProduceRequest(topic=TOPIC, partition=partition % PARTITIONS, records=records)
         try:
-            await node.call(node.broker.Produce, request, timeout_ms=PRODUCE_TIMEOUT_MS)
+            await node.call(rpc_methods.PRODUCE, request, timeout_ms=PRODUCE_TIMEOUT_MS)
         except RaftmqError as error:
             if error.outcome is Outcome.NOT_APPLIED:
                 sale.refused += BASKET

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
+from raftmq.common.rpc import AnyMethod
 from raftmq.config import Address
-from raftmq.node.broker import rpc_methods
 from raftmq.node.net.interceptor import Context
 from raftmq.v1 import broker_pb2, cluster_pb2
 
@@ -18,17 +19,17 @@ AddressOf = Callable[[NodeId], Address | None]
 Serve = Callable[[bytes, Context], Awaitable[bytes]]
 
 
-def with_addresses(method: str, serve: Serve, address_of: AddressOf) -> Serve:
+def with_addresses(method: AnyMethod, serve: Serve, address_of: AddressOf) -> Serve:
     """Wrap the handler `serve` so that its responses give each node's address on the listener that the client used. A
     node without that listener keeps its default address. Methods that list no nodes are not wrapped.
     """
-    if method not in (rpc_methods.GET_METADATA.name, rpc_methods.DESCRIBE_CLUSTER.name):
+    if method not in (rpc_methods.GET_METADATA, rpc_methods.DESCRIBE_CLUSTER):
         return serve
 
     async def call(request: bytes, context: Context) -> bytes:
         data = await serve(request, context)
         response: broker_pb2.GetMetadataResponse | cluster_pb2.DescribeClusterResponse
-        if method == rpc_methods.GET_METADATA.name:
+        if method is rpc_methods.GET_METADATA:
             response = broker_pb2.GetMetadataResponse.FromString(data)
             nodes = list(response.nodes)
         else:

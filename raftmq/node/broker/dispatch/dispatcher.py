@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -19,6 +19,7 @@ from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.permissions import Sees, everything
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
+from raftmq.common.rpc import AnyMethod, AnyRpc, Method, RequestT, ResponseT
 from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.errors import (
     DeadlineExceeded,
@@ -41,12 +42,10 @@ from raftmq.node.broker.dispatch.fan_out import fan_out
 from raftmq.node.broker.dispatch.method_table import (
     AtNode,
     FanOut,
-    Method,
     MethodHandler,
     Respond,
     Responders,
     StreamHandler,
-    StreamMethod,
     SubRequest,
     Target,
     build_table,
@@ -67,12 +66,7 @@ BACKSTOP_MS = 20
 timeout error."""
 CALLERS_CHECKED_EVERY_S = 2.0
 CATCH_UP_MS = 500
-_KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in ("Create", "Alter", "Delete"))
-"""After forwarding one of these, a node waits up to `CATCH_UP_MS` for its own metadata to show the change, because the
-caller usually looks the topic up next.
-"""
-_USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
-"""Methods that mark their topic as in use (``controller.unused_topics``). All other ways to read call one of them."""
+"""How long a node waits for its own metadata after forwarding a method that is declared with ``catches_up``."""
 
 Answer = Message | bytes
 """A response, either serialized by another node or built by this node."""
@@ -90,8 +84,8 @@ class CallDispatcher:
         admission: Admission,
         authenticator: Authenticator,
     ) -> None:
-        self.methods: Mapping[str, Method] = {}
-        self.streams: Mapping[str, StreamMethod] = {}
+        self.methods: Mapping[str, MethodHandler] = {}
+        self.streams: Mapping[str, StreamHandler] = {}
         self._local_partitions = local_partitions
         self._controller = controller
         self._forwarder = forwarder
@@ -108,7 +102,7 @@ class CallDispatcher:
         """The memory budget for in-flight calls. A request counts from the moment it arrives."""
         return self._local_partitions.budget
 
-    def set_methods(self, entries: Mapping[str, MethodHandler | StreamHandler]) -> None:
+    def set_methods(self, entries: Iterable[MethodHandler | StreamHandler]) -> None:
         """Install the handlers, once, before serving. They are set late because some of them call this dispatcher."""
         self.methods, self.streams = build_table(entries)
 
@@ -129,38 +123,39 @@ class CallDispatcher:
         `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
         node, and `activity` is that of the client's connection. Raises RaftmqError; any other exception is a bug.
         """
-        method = self.methods.get(name)
-        if method is None:
+        entry = self.methods.get(name)
+        if entry is None:
             raise Unimplemented(f"this node has no method {name[:100]}")
-        request = parse_request(method.request_class, data)
+        method = entry.method
+        request = parse_request(method.request, data)
         context = CallContext.starting(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
         if context.remaining_ms == 0:
             raise DeadlineExceeded(
                 "the call's deadline had already passed when it arrived", outcome=Outcome.NOT_APPLIED
             )
         answer: Awaitable[Answer] = _in_time(method, context, self._call(method, request, data, context))
-        if self.authorizer is not None and self.authorizer.notes(name, forwarded=forwarded):
-            answer = self.authorizer.noted(name, request, caller, answer)
+        if self.authorizer is not None and self.authorizer.notes(method, forwarded=forwarded):
+            answer = self.authorizer.noted(method, request, caller, answer)
         response = await (answer if activity is None else _observed(method, request, answer, activity))
         return response if isinstance(response, bytes) else response.SerializeToString()
 
     async def _call(
         self,
-        method: Method,
+        method: AnyMethod,
         request: Message,
         data: bytes | None,
         context: CallContext,
         on_routed: Callable[[], None] | None = None,
     ) -> Answer:
         """Route and handle `request`. `data` is its serialized form, if available."""
-        responders = await self.target(method.name, request, context)
+        responders = await self.target(method, request, context)
         if on_routed is not None:
             on_routed()
         return await self._answer(method, request, data, responders, context)
 
     async def _answer(
         self,
-        method: Method,
+        method: AnyMethod,
         request: Message,
         data: bytes | None,
         responders: Responders,
@@ -187,7 +182,7 @@ class CallDispatcher:
                 if target.group != CONTROLLER_GROUP and target.group not in self._controller.image.groups:
                     # The topic was deleted, so no leader will come. Validating the request again raises the right
                     # error.
-                    responders, data = self.find(method.name, request, context), None
+                    responders, data = self.find(method, request, context), None
                     if not isinstance(responders, Target):
                         continue
                     target = responders
@@ -195,7 +190,7 @@ class CallDispatcher:
             except RaftmqError as error:
                 # The node that forwarded the call retries it, and may know more.
                 waits = context.wait_for_leader and not context.forwarded and not target.no_forward
-                if not (waits and may_route_again(error, reads=method.entry.reads)):
+                if not (waits and may_route_again(error, reads=method.reads)):
                     raise
                 retry = retry or self.leader_retry(context)
                 await retry.wait_after(error)
@@ -203,63 +198,61 @@ class CallDispatcher:
                     responders = target.reroute()
 
     async def _fan_out(
-        self, method: Method, plan: FanOut, context: CallContext, retry: LeaderRetry | None = None
+        self, method: AnyMethod, plan: FanOut, context: CallContext, retry: LeaderRetry | None = None
     ) -> Message:
         async def ask(part: SubRequest) -> Message:
-            responders = part.target or await self.target(method.name, part.request, context)
+            responders = part.target or await self.target(method, part.request, context)
             answer = await self._answer(method, part.request, None, responders, context, retry)
-            return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+            return method.response.FromString(answer) if isinstance(answer, bytes) else answer
 
         merged: Message = await fan_out(plan.requests, ask, plan.merge, plan.until)
         return merged
 
     async def _attempt(
-        self, method: Method, request: Message, data: bytes | None, target: Target, context: CallContext
+        self, method: AnyMethod, request: Message, data: bytes | None, target: Target, context: CallContext
     ) -> Answer:
         """Make one attempt to handle or forward the request, using the currently known leader."""
-        leads = self._local_partitions.leads(target.group)
-        if target.any_replica and not leads and self._local_partitions.follows(target.group):
+        if self._local_partitions.leads(target.group):
+            return await self._handle(method, request, context)
+        if target.any_replica and self._local_partitions.follows(target.group):
             try:
                 return await self._handle(method, request, context)
             except (NotReady, NotLeader):
                 pass  # this replica is behind, so try the leader
         node = route(
             self._controller.node_id,
-            leads=leads,
-            leader=None if leads else self._leader(target),
+            leader=self._leader(target),
             no_forward=target.no_forward,
             forwarded=context.forwarded,
             leaderless=partial(self._leaderless, target.group),
         )
-        if node == self._controller.node_id:
-            return await self._handle(method, request, context)
         body = request.SerializeToString() if target.amended or data is None else data
         answer = await self._forward_to(node, method, body, context)
-        if method.name in _KNOWN_HERE_AFTERWARDS:
+        if method.catches_up:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
 
-    async def _as_reader(self, method: Method, request: Any, context: CallContext) -> Message:
+    async def _as_reader(self, entry: MethodHandler, request: Any, context: CallContext) -> Message:
         topic = request.topic
         self.readers.came(topic)
         try:
-            answer: Message = await method.entry.handler(request, context)
+            answer: Message = await entry.handler(request, context)
         finally:
             self.readers.went(topic)
         return answer
 
-    def _handle(self, method: Method, request: Message, context: CallContext) -> Awaitable[Message]:
-        is_read = method.name in _USES_TOPIC
-        answer = self._as_reader(method, request, context) if is_read else method.entry.handler(request, context)
-        if self.authorizer is None or method.name not in self.authorizer.special_answers:
+    def _handle(self, method: AnyMethod, request: Message, context: CallContext) -> Awaitable[Message]:
+        entry = self.methods[method.path]
+        answer = self._as_reader(entry, request, context) if method.uses_topic else entry.handler(request, context)
+        if self.authorizer is None or not self.authorizer.inspects(method):
             return answer
-        return self.authorizer.answer(method.name, request, context.caller, answer)
+        return self.authorizer.answer(method, request, context.caller, answer)
 
-    async def _forward_to(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
+    async def _forward_to(self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext) -> bytes:
         try:
-            return await self._forwarder(node, method.name, body, context.within(context.remaining_ms), context.caller)
+            return await self._forwarder(node, method.path, body, context.within(context.remaining_ms), context.caller)
         except RaftmqError as error:
-            if method.entry.reads:
+            if method.reads:
                 error.outcome = Outcome.NOT_APPLIED
             raise
 
@@ -300,23 +293,23 @@ class CallDispatcher:
         """
         return everything if self.authorizer is None else self.authorizer.sees(caller)
 
-    def trusts(self, name: str, caller: Caller) -> bool:
-        """Return whether `caller` is authorized to use the streaming method `name` on at least one resource."""
-        return self._admission.trusts(name, caller)
+    def trusts(self, method: AnyRpc, caller: Caller) -> bool:
+        """Return whether `caller` is authorized to use the streaming `method` on at least one resource."""
+        return self._admission.trusts(method, caller)
 
-    def check(self, name: str, request: Message | None, caller: Caller) -> None:
-        """Authorize `caller` for the method `name` without calling it. Raises an error if the call would be denied."""
+    def check(self, method: AnyRpc, request: Message | None, caller: Caller) -> None:
+        """Authorize `caller` for `method` without calling it. Raises an error if the call would be denied."""
         if self._admission.check is not None:
-            self._admission.check(name, request, caller)
+            self._admission.check(method, request, caller)
 
-    def dry_run_acl(self, name: str, caller: Caller) -> None:
+    def dry_run_acl(self, method: AnyRpc, caller: Caller) -> None:
         """Record the permissions that `caller` would lack if ACLs were enforced, for a method that names no
         resources.
         """
         if self.authorizer is None:
-            self.check(name, None, caller)
+            self.check(method, None, caller)
 
-    def find(self, name: str, request: Message, context: CallContext) -> Responders:
+    def find(self, method: Method[RequestT, Any], request: RequestT, context: CallContext) -> Responders:
         """Authorize `request`, run the validation that needs no leader, and return where to route it.
 
         Raises RaftmqError.
@@ -325,14 +318,14 @@ class CallDispatcher:
         itself. Checks of the caller, the method and the names in the request belong here, before the names are looked
         up.
         """
-        self.check(name, request, context.caller)
-        return self._responders(name, request)
+        self.check(method, request, context.caller)
+        return self._responders(method, request)
 
-    def _responders(self, name: str, request: Message) -> Responders:
-        target = self.methods[name].entry.target
+    def _responders(self, method: Method[RequestT, Any], request: RequestT) -> Responders:
+        target = self.methods[method.path].target
         return None if target is None else target(request)
 
-    async def target(self, name: str, request: Message, context: CallContext) -> Responders:
+    async def target(self, method: Method[RequestT, Any], request: RequestT, context: CallContext) -> Responders:
         """Authorize `request` and return where to route it. Wait briefly for an unknown topic or queue group,
         which another node may have just created.
         """
@@ -341,9 +334,9 @@ class CallDispatcher:
         while True:
             try:
                 if not allowed:
-                    self.check(name, request, context.caller)
+                    self.check(method, request, context.caller)
                     allowed = True
-                return self._responders(name, request)
+                return self._responders(method, request)
             except (UnknownTopic, UnknownQueueGroup) as error:
                 if not allowed or self._local_partitions.leads(CONTROLLER_GROUP):
                     raise
@@ -370,16 +363,17 @@ class CallDispatcher:
 
         `client` has further arguments of `Stream`. Raises only RaftmqError, barring bugs.
         """
-        method = self.streams[name]
+        entry = self.streams[name]
+        method = entry.method
         if self.authorizer is not None:
-            self.authorizer.check_stream(name, caller)
+            self.authorizer.check_stream(method, caller)
         else:
-            self.check(name, None, caller)
+            self.check(method, None, caller)
         stream = Stream(method, requests, send, allowance, caller, *client)
         self._open[stream] = None
         try:
-            serving = method.entry.handler(self, stream)
-            await (serving if self.authorizer is None else self.authorizer.serve_stream(name, caller, serving))
+            serving = entry.handler(self, stream)
+            await (serving if self.authorizer is None else self.authorizer.serve_stream(method, caller, serving))
         finally:
             del self._open[stream]
             stream.close()
@@ -411,37 +405,48 @@ class CallDispatcher:
     # -- stream requests and internal calls --------------------------------------------------------------------------
 
     async def call(
-        self, name: str, request: Message, context: CallContext, on_routed: Callable[[], None] | None = None
-    ) -> Any:
+        self,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
+        context: CallContext,
+        on_routed: Callable[[], None] | None = None,
+    ) -> ResponseT:
         """Route and handle `request`, and return its response. Raises RaftmqError.
 
         `on_routed` is called once its destination is known, which may take a wait for metadata.
         """
-        method = self.methods[name]
         answer = await _in_time(method, context, self._call(method, request, None, context, on_routed))
-        return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+        return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
-    async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
+    async def answer(
+        self, method: Method[RequestT, ResponseT], request: RequestT, responders: Responders, context: CallContext
+    ) -> ResponseT:
         """Handle or forward a request whose destination, `responders`, has already been determined, and return the
         response.
         """
-        method = self.methods[name]
         answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
-        return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+        return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
-    async def fan_out(self, name: str, plan: FanOut, context: CallContext) -> Any:
+    async def fan_out(self, method: AnyMethod, plan: FanOut, context: CallContext) -> Any:
         """Send several requests of one method concurrently and merge the responses. The merge function of `plan`
         decides which errors are raised.
         """
-        return await self._fan_out(self.methods[name], plan, context)
+        return await self._fan_out(method, plan, context)
 
-    def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
+    def begin(
+        self,
+        method: Method[RequestT, Any],
+        request: RequestT,
+        responders: Responders,
+        context: CallContext,
+        settle: Respond,
+    ) -> bool:
         """Try the fast path for a request that this node handles as the leader, which avoids creating an asyncio task.
         On completion, the callback `settle` receives a function that builds the response.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """
-        begin = self.methods[name].entry.begin
+        begin = self.methods[method.path].begin
         if begin is None or not isinstance(responders, Target) or not self._local_partitions.leads(responders.group):
             return False
         if self.authorizer is not None:
@@ -452,20 +457,20 @@ class CallDispatcher:
         return LeaderRetry(context, self._rng)
 
 
-async def _observed(method: Method, request: Message, answer: Awaitable[Answer], activity: ClientActivity) -> Answer:
+async def _observed(method: AnyMethod, request: Message, answer: Awaitable[Answer], activity: ClientActivity) -> Answer:
     """Await `answer`, and record the call in the activity of the client's connection."""
     source = activity.begin(request)
     try:
         response = await answer
-        if method.response_class in DELIVERING:
-            parsed = method.response_class.FromString(response) if isinstance(response, bytes) else response
+        if method.response in DELIVERING:
+            parsed = method.response.FromString(response) if isinstance(response, bytes) else response
             activity.responded(source, parsed)
         return response
     finally:
         activity.end(source)
 
 
-async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answer]) -> Answer:
+async def _in_time(method: AnyMethod, context: CallContext, answer: Awaitable[Answer]) -> Answer:
     """Await `answer`, raising DeadlineExceeded if it overruns the deadline."""
     try:
         async with asyncio.timeout_at(context.deadline + BACKSTOP_MS / 1000) as backstop:
@@ -473,5 +478,5 @@ async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answe
     except TimeoutError:
         if not backstop.expired():
             raise
-        outcome = Outcome.NOT_APPLIED if method.entry.reads else Outcome.UNKNOWN
+        outcome = Outcome.NOT_APPLIED if method.reads else Outcome.UNKNOWN
         raise DeadlineExceeded("the call did not complete before its deadline", outcome=outcome) from None

@@ -13,11 +13,13 @@ from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection as grpc_reflection
 
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod, services
 from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import Method, StreamMethod, services
+from raftmq.node.broker.dispatch.method_table import StreamHandler
 from raftmq.node.broker.security.identity import Client, Identification
-from raftmq.node.broker.security.quotas import FETCHING, FREE, Allowance
+from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
 from raftmq.node.net.interceptor import Behaviour, CallCounts, CallInterceptor, CallLimits, Context
 from raftmq.node.net.tls_sniffing import PlainTextClients
@@ -79,11 +81,7 @@ BARE_FACTOR = 2
 """gRPC's own limits are this multiple of raftmq's. A request above raftmq's limit gets an error with raftmq's trailers,
 but one above gRPC's limit gets only a bare status."""
 
-EXTRA_BYTES = {
-    f"/raftmq.v1.Mirrors/{method}": (1024 + 64) * 1024 for method in ("AppendMirrored", "VerifySeals", "SignRecords")
-}
-"""An AMQP message may have a body of ``limits.max_message_bytes``. This leaves room for its headers and for the
-request, so that it can be mirrored into a cluster with the same limit."""
+EXTRA_BYTES = {path: method.extra_bytes for path, method in rpc_methods.BY_PATH.items() if method.extra_bytes}
 
 UNREAD_BYTES = 512 * 1024
 """Bytes that a client may send before its request is read, on a node with a memory limit."""
@@ -204,33 +202,36 @@ class ClientServer:
 
     async def _admit(self, name: str, context: Context) -> bool:
         """Identify the caller before any of the request is read."""
-        if name not in self._dispatcher.methods and name not in self._dispatcher.streams:
+        entry = self._dispatcher.methods.get(name) or self._dispatcher.streams.get(name)
+        if entry is None:
             return True  # health and reflection
         client = await self._identification.client(context)
         if not self._dispatcher.admits(client.caller):
-            self._dispatcher.check(name, None, client.caller)
+            self._dispatcher.check(entry.method, None, client.caller)
         _client.set(client)
-        return self._dispatcher.trusts(name, client.caller)
+        return self._dispatcher.trusts(entry.method, client.caller)
 
     def _handlers(self) -> list[grpc.GenericRpcHandler[Any, Any]]:
         """Build the handlers without serializers, so that a request stays bytes and can be forwarded unchanged."""
         by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-        for method in self._dispatcher.methods.values():
-            _, service, name = method.name.split("/")
-            by_service.setdefault(service, {})[name] = grpc.unary_unary_rpc_method_handler(self._behaviour(method))
-        for stream in self._dispatcher.streams.values():
-            _, service, name = stream.name.split("/")
+        for path, entry in self._dispatcher.methods.items():
+            _, service, name = path.split("/")
+            by_service.setdefault(service, {})[name] = grpc.unary_unary_rpc_method_handler(
+                self._behaviour(entry.method)
+            )
+        for path, stream in self._dispatcher.streams.items():
+            _, service, name = path.split("/")
             behaviour = self._streaming(stream)
             by_service.setdefault(service, {})[name] = grpc.stream_stream_rpc_method_handler(behaviour)
         return [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in by_service.items()]
 
-    def _behaviour(self, method: Method) -> Behaviour:
+    def _behaviour(self, method: AnyMethod) -> Behaviour:
         serve, budget = self._within_quotas(method), self._budget
         if self._address_of is not None:
-            serve = with_addresses(method.name, serve, self._address_of)
-        if not budget.limit or method.name.startswith(FREE):
+            serve = with_addresses(method, serve, self._address_of)
+        if not budget.limit or method.free:
             return serve
-        expected = ANSWER_BYTES if method.name in FETCHING else 0
+        expected = ANSWER_BYTES if method.fetches else 0
 
         async def call(request: bytes, context: Context) -> bytes:
             size = len(request)
@@ -248,29 +249,29 @@ class ClientServer:
 
         return call
 
-    def _within_quotas(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
+    def _within_quotas(self, method: AnyMethod) -> Callable[[bytes, Context], Awaitable[bytes]]:
         dispatcher, identification = self._dispatcher, self._identification
         # Recheck the caller only after repeatable long polls. Queue messages are already leased by then.
-        may_wait = method.entry.reads and method.name in FETCHING
+        may_wait = method.reads and method.fetches
 
         async def call(request: bytes, context: Context) -> bytes:
             remaining_s = context.time_remaining()
             remaining_ms = None if remaining_s is None else remaining_s * 1000
             quotas, client = dispatcher.quotas, _client.get()
             if quotas.active:
-                quotas.admit(client.quota, method.name, len(request))
+                quotas.admit(client.quota, method, len(request))
             with dispatcher.connections.grpc_call(context, client) as activity:
-                response = await dispatcher.serve(method.name, request, remaining_ms, client.caller, activity=activity)
+                response = await dispatcher.serve(method.path, request, remaining_ms, client.caller, activity=activity)
             if may_wait and client.authorization:
                 await identification.check(client)  # the user may have been deleted meanwhile
             if quotas.active:
-                quotas.answered(client.quota, method.name, len(response))
+                quotas.answered(client.quota, method, len(response))
             return response
 
         return call
 
-    def _streaming(self, method: StreamMethod) -> Behaviour:
-        dispatcher, budget, identification = self._dispatcher, self._budget, self._identification
+    def _streaming(self, entry: StreamHandler) -> Behaviour:
+        method, dispatcher, budget, identification = entry.method, self._dispatcher, self._budget, self._identification
 
         async def call(requests: AsyncIterator[bytes], context: Context) -> None:
             client = _client.get()
@@ -280,17 +281,17 @@ class ClientServer:
             async def send(response: bytes) -> None:
                 await context.write(response)
                 if quotas.active:
-                    quotas.answered(quota_principal, method.name, len(response))
-                    await quotas.wait_for_quota(quota_principal, method.name)
+                    quotas.answered(quota_principal, method, len(response))
+                    await quotas.wait_for_quota(quota_principal, method)
 
-            if not method.entry.refuses:
-                requests = quotas.paced(requests, quota_principal, method.name)
-            allowance = Allowance(quotas, budget, quota_principal, method.name)
+            if not entry.refuses:
+                requests = quotas.paced(requests, quota_principal, method)
+            allowance = Allowance(quotas, budget, quota_principal, method)
             try:
                 with dispatcher.connections.grpc_call(context, client) as activity:
                     check = partial(identification.check, client)
                     await dispatcher.serve_stream(
-                        method.name, requests, send, allowance, client.caller, client.address, check, activity
+                        method.path, requests, send, allowance, client.caller, client.address, check, activity
                     )
             finally:
                 allowance.end()

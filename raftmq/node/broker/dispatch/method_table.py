@@ -1,45 +1,21 @@
-"""The table of methods: one entry for every method of the public services, by its full name.
+"""The table of handlers: one for every method of the public services.
 
-gRPC and ``Peer.Forward`` both call through it. It is built from the descriptors, so an unimplemented ``.proto`` method
-stops the node at startup instead of failing a client's call later.
+gRPC and ``Peer.Forward`` both call through it. It is checked against the descriptors, so an unimplemented ``.proto``
+method stops the node at startup instead of failing a client's call later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
-
-from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
-from google.protobuf.message import Message
-from google.protobuf.message_factory import GetMessageClass
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
+from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT, StreamMethod, full_name, services
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never
 from raftmq.node.broker.dispatch.request_validation import expect_named
-from raftmq.v1 import (
-    access_pb2,
-    admin_pb2,
-    backup_pb2,
-    broker_pb2,
-    cluster_pb2,
-    connections_pb2,
-    exchanges_pb2,
-    groups_pb2,
-    mirrors_pb2,
-    monitoring_pb2,
-    plans_pb2,
-    queue_pb2,
-    transactions_pb2,
-)
-
-FILES: tuple[FileDescriptor, ...] = (
-    broker_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR, cluster_pb2.DESCRIPTOR, exchanges_pb2.DESCRIPTOR,
-    queue_pb2.DESCRIPTOR, groups_pb2.DESCRIPTOR, backup_pb2.DESCRIPTOR, access_pb2.DESCRIPTOR,
-    monitoring_pb2.DESCRIPTOR, transactions_pb2.DESCRIPTOR, plans_pb2.DESCRIPTOR, connections_pb2.DESCRIPTOR,
-    mirrors_pb2.DESCRIPTOR,
-)  # fmt: skip
 
 
 @frozen
@@ -102,18 +78,23 @@ the middle of other work, so it must defer calling that function.
 
 @frozen
 class MethodHandler:
-    """The handler and routing rules of one unary gRPC method.
+    """The handler and routing rules of one unary method. Build it with `unary`, which checks the handler's types."""
 
-    Message types differ by method, so they are typed ``Any``.
-    """
-
+    method: AnyMethod
     handler: Callable[[Any, CallContext], Awaitable[Any]]
-    reads: bool
-    """Whether the method is read-only, and so safe to retry whatever the outcome of the first attempt."""
     target: Callable[[Any], Responders] | None = None
     """Validates a request as far as any node can and routes it. Without it, the receiving node handles the request."""
     begin: Callable[[Any, CallContext, Respond], bool] | None = None
     """An optional fast path that needs no task. It returns True if it took the request, and may raise RaftmqError."""
+
+
+def unary(
+    method: Method[RequestT, ResponseT],
+    handler: Callable[[RequestT, CallContext], Awaitable[ResponseT]],
+    target: Callable[[RequestT], Responders] | None = None,
+    begin: Callable[[RequestT, CallContext, Respond], bool] | None = None,
+) -> MethodHandler:
+    return MethodHandler(method, handler, target, begin)
 
 
 DECISION_LIMIT_MS = 10_000
@@ -121,10 +102,9 @@ DECISION_LIMIT_MS = 10_000
 
 
 def by_controller(
-    handler: Callable[[Any, CallContext], Awaitable[Any]],
-    limit_ms: int | Callable[[Any], int] = DECISION_LIMIT_MS,
-    *,
-    reads: bool = False,
+    method: Method[RequestT, ResponseT],
+    handler: Callable[[RequestT, CallContext], Awaitable[ResponseT]],
+    limit_ms: int | Callable[[RequestT], int] = DECISION_LIMIT_MS,
     **named: str,
 ) -> MethodHandler:
     """Return a handler that is routed to the controller leader.
@@ -137,7 +117,7 @@ def by_controller(
         expect_named(request, **named)
         return Target(CONTROLLER_GROUP, limit_ms if isinstance(limit_ms, int) else limit_ms(request))
 
-    return MethodHandler(handler, reads, target)
+    return MethodHandler(method, handler, target)
 
 
 @frozen
@@ -148,6 +128,7 @@ class StreamHandler:
     A stream is never forwarded to another node; only its individual requests are.
     """
 
+    method: StreamMethod[Any, Any]
     handler: Callable[[Any, Any], Awaitable[None]]
     refuses: bool = False
     """Whether ``handler`` rejects requests over quota, for streams whose clients measure per-request latency. Otherwise
@@ -155,61 +136,17 @@ class StreamHandler:
     """
 
 
-@frozen
-class StreamMethod:
-    """A bidirectional streaming method in the method table."""
-
-    name: str
-    request_class: type[Message]
-    entry: StreamHandler
-
-
-@frozen
-class Method:
-    """A unary method in the method table."""
-
-    name: str
-    """The gRPC path, such as ``/raftmq.v1.Broker/Produce``."""
-    request_class: type[Message]
-    response_class: type[Message]
-    entry: MethodHandler
-
-
-def services() -> Iterator[ServiceDescriptor]:
-    """Yield every public service, in the order of the proto files."""
-    for file in FILES:
-        yield from file.services_by_name.values()
-
-
-def full_name(method: MethodDescriptor) -> str:
-    return f"/{method.containing_service.full_name}/{method.name}"
-
-
 def build_table(
-    entries: Mapping[str, MethodHandler | StreamHandler],
-) -> tuple[dict[str, Method], dict[str, StreamMethod]]:
-    """Return the tables of unary and of streaming methods, keyed by their names on the wire.
+    entries: Iterable[MethodHandler | StreamHandler],
+) -> tuple[dict[str, MethodHandler], dict[str, StreamHandler]]:
+    """Return the handlers of unary and of streaming methods, keyed by their names on the wire.
 
-    `entries` is keyed by ``Service.Method``, such as "Broker.Produce".
-
-    Raises ValueError if a method has no entry, or an entry has no method or is of the wrong kind.
+    Raises ValueError unless every method of the ``.proto`` files has exactly one handler.
     """
-    methods: dict[str, Method] = {}
-    streams: dict[str, StreamMethod] = {}
-    missing: list[str] = []
-    left = dict(entries)
-    for method in (method for service in services() for method in service.methods):
-        name, request_class = full_name(method), GetMessageClass(method.input_type)
-        entry = left.pop(f"{method.containing_service.name}.{method.name}", None)
-        streaming = (method.client_streaming, method.server_streaming)
-        if entry is None:
-            missing.append(name)
-        elif isinstance(entry, MethodHandler) and streaming == (False, False):
-            methods[name] = Method(name, request_class, GetMessageClass(method.output_type), entry)
-        elif isinstance(entry, StreamHandler) and streaming == (True, True):
-            streams[name] = StreamMethod(name, request_class, entry)
-        else:
-            raise ValueError(f"the streaming mode of {name} does not match its entry in the method table")
-    if missing or left:
-        raise ValueError(f"methods missing from the method table: {missing}; entries without a method: {sorted(left)}")
-    return methods, streams
+    entries = list(entries)
+    counts = Counter(entry.method.path for entry in entries)
+    paths = (full_name(method) for service in services() for method in service.methods)
+    if wrong := {path: counts[path] for path in paths if counts[path] != 1}:
+        raise ValueError(f"every method needs exactly one handler, but these have another number: {wrong}")
+    methods = {entry.method.path: entry for entry in entries if isinstance(entry, MethodHandler)}
+    return methods, {entry.method.path: entry for entry in entries if isinstance(entry, StreamHandler)}

@@ -42,20 +42,17 @@ the node's RaftmqError, ConnectionError if nothing was sent, and otherwise a Raf
 def route(
     me: NodeId,
     *,
-    leads: bool,
     leader: tuple[NodeId, Term] | None,
     no_forward: bool,
     forwarded: bool,
     leaderless: Callable[[], NoLeader] = lambda: NoLeader("no leader is known"),
 ) -> NodeId:
-    """Return the node that must handle a call: this node if it is the leader, and otherwise the known leader.
+    """Return the node to which this node, which is not the leader, forwards a call.
 
     Raises NoLeader if no leader is known, and NotLeader if the call must not be forwarded or was forwarded already.
 
     `leader` is the leader known to this node, and ``leaderless`` builds the error that explains why there is none.
     """
-    if leads:
-        return me
     if leader is None or leader[0] == me:
         raise leaderless()
     if no_forward or forwarded:

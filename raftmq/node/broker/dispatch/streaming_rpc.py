@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from raftmq.common.auth.principals import Caller
+from raftmq.common.rpc import StreamMethod
 from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
-from raftmq.node.broker.dispatch.method_table import StreamMethod
 from raftmq.node.broker.security.quotas import Allowance
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class Stream:
 
     def __init__(
         self,
-        method: StreamMethod,
+        method: StreamMethod[Any, Any],
         requests: AsyncIterator[bytes],
         send: Send,
         allowance: Allowance,
@@ -50,12 +50,12 @@ class Stream:
 
         `address` is the client's host without the port, and `activity` has its connection's statistics.
         """
-        self.name = method.name
+        self.name = method.path
         self.caller = caller
         self.address = address
         self.check_caller = check_caller
         self.allowance = allowance
-        self._request_class = method.request_class
+        self._request_class = method.request
         self._requests = requests
         self._send = send
         self._activity = activity

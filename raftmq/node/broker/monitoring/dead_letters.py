@@ -13,6 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from raftmq.common import rpc_methods
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.core.partition.queues.dead_letters import ParkedRecord
 from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
@@ -20,13 +21,12 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimpl
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest
 from raftmq.v1 import monitoring_pb2
@@ -37,7 +37,6 @@ CAUSES_MAX = 100
 CAUSES_COUNTED = 1_000
 """Maximum number of distinct causes per partition. Error texts that contain an id yield one cause per message."""
 CHOSEN_MAX = 100_000
-COUNT, LIST = full_name("Monitoring.CountDeadLetters"), full_name("Monitoring.ListMessages")
 
 Count = monitoring_pb2.CountDeadLettersRequest
 Counted = monitoring_pb2.CountDeadLettersResponse
@@ -50,11 +49,11 @@ class DeadLetterMethods:
         self._dispatcher = dispatcher
         self._groups = groups
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Monitoring.CountDeadLetters": MethodHandler(self.count, reads=True, target=self._count_target),
-            "Monitoring.ListMessages": MethodHandler(self.list_messages, reads=True, target=self._list_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.COUNT_DEAD_LETTERS, self.count, target=self._count_target),
+            unary(rpc_methods.LIST_MESSAGES, self.list_messages, target=self._list_target),
+        ]
 
     def _partitions(self, request: Count | Listing) -> list[PartitionRecord]:
         """Validate the fields that CountDeadLetters and ListMessages requests share, and return the selected
@@ -139,7 +138,7 @@ class DeadLetterMethods:
             part = deepcopy(request)
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
-                answer = await self._dispatcher.call(LIST, part, own.narrowed(PARTITION_MS))
+                answer = await self._dispatcher.call(rpc_methods.LIST_MESSAGES, part, own.narrowed(PARTITION_MS))
             except (Unavailable, DeadlineExceeded, Unimplemented):  # Unimplemented: the leader runs an older release
                 response.silent_partitions.append(partition.partition)
                 continue

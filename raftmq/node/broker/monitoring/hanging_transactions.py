@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from shlex import quote
-from typing import Any, Protocol
+from typing import Protocol
 
-from google.protobuf.message import Message
-
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.health.assessment import Level, duration
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.diagnostics import Explanation
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 SHORT_MS = 10_000
@@ -28,7 +27,9 @@ _NOT_ENDED = (
 class InternalCalls(Protocol):
     """Makes API calls from inside the node. ``CallDispatcher`` implements it."""
 
-    async def call(self, method: str, request: Message, context: CallContext, /) -> Any: ...
+    async def call(
+        self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, /
+    ) -> ResponseT: ...
 
 
 @frozen
@@ -88,7 +89,7 @@ async def find_holding(
     try:
         for position in positions:
             bounds = await calls.call(
-                full_name("Broker.ListOffsets"),
+                rpc_methods.LIST_OFFSETS,
                 broker_pb2.ListOffsetsRequest(topic=position.topic, partitions=[position.partition]),
                 context,
             )
@@ -111,7 +112,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
     if producer_id is None:
         return None
     answer = await calls.call(
-        full_name("Transactions.ListTransactions"),
+        rpc_methods.LIST_TRANSACTIONS,
         transactions_pb2.ListTransactionsRequest(states=_NOT_ENDED),
         context,
     )
@@ -127,7 +128,7 @@ async def _producer(calls: InternalCalls, context: CallContext, at: Position) ->
     """Return the producer whose open transaction begins at this offset, if any."""
     request = broker_pb2.DescribeProducersRequest(topic=at.topic, partitions=[at.partition])
     while True:
-        answer = await calls.call(full_name("Broker.DescribeProducers"), request, context)
+        answer = await calls.call(rpc_methods.DESCRIBE_PRODUCERS, request, context)
         for partition in answer.partitions:
             for producer in partition.producers:
                 if producer.HasField("transaction_first_offset") and producer.transaction_first_offset == at.offset:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import is_own
 from raftmq.common.auth.principals import NODE
 from raftmq.common.health import protobuf_conversion
@@ -15,7 +16,7 @@ from raftmq.common.health.tls_migration import progress
 from raftmq.common.health.types import ClusterDescription, ClusterNodeDescription
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER, OtherNodes
+from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.v1 import cluster_pb2, monitoring_pb2
@@ -76,9 +77,7 @@ class ClusterSnapshots:
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
-            answer: cluster_pb2.DescribeClusterResponse = await self._dispatcher.call(
-                DESCRIBE_CLUSTER, request, context
-            )
+            answer = await self._dispatcher.call(rpc_methods.DESCRIBE_CLUSTER, request, context)
         except RaftmqError as error:
             return error.message
         if self._without_topics:

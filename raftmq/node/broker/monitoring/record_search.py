@@ -11,22 +11,21 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimplemented
-from raftmq.node.broker.broker_service import LIST_OFFSETS
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out, partial
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Target
+from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
-from raftmq.node.broker.fetch import FETCH, unpack
+from raftmq.node.broker.fetch import unpack
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import broker_pb2, monitoring_pb2
 
 SEARCH_MS = 8_000
@@ -36,7 +35,6 @@ PART_BYTES = 256 * 1024
 """Size of one read, which bounds how much is decoded without yielding to the event loop."""
 TOPICS_AT_ONCE = 4
 KEY_PREVIEW_BYTES = 200
-SCAN, SEARCH = full_name("Monitoring.ScanPartition"), full_name("Monitoring.SearchRecords")
 
 Search = monitoring_pb2.SearchRecordsRequest
 Range = monitoring_pb2.OffsetRange
@@ -48,12 +46,12 @@ class SearchMethods:
         self._view = view
         self._dispatcher = dispatcher
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Monitoring.SearchRecords": MethodHandler(self.search, reads=True),
-            "Monitoring.ScanPartition": MethodHandler(self.scan, reads=True, target=self._scan_target),
-            "Monitoring.FindKey": MethodHandler(self.find_key, reads=True),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.SEARCH_RECORDS, self.search),
+            unary(rpc_methods.SCAN_PARTITION, self.scan, target=self._scan_target),
+            unary(rpc_methods.FIND_KEY, self.find_key),
+        ]
 
     # -- a topic -----------------------------------------------------------------------------------------------------
 
@@ -90,7 +88,7 @@ class SearchMethods:
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
     ) -> dict[int, broker_pb2.PartitionOffsets]:
         request.as_far_as_known = True
-        answer = await self._dispatcher.call(LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
+        answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
         return {part.partition: part for part in answer.partitions}
 
     async def _ranges(
@@ -136,7 +134,7 @@ class SearchMethods:
             asked = monitoring_pb2.ScanPartitionRequest(search=each)
             asked.search.ranges.append(part)
             try:
-                answer: Scanned = await self._dispatcher.call(SCAN, asked, context)
+                answer = await self._dispatcher.call(rpc_methods.SCAN_PARTITION, asked, context)
             except Unimplemented:  # its leader runs an earlier release
                 return await self._scan_by_fetching(asked.search, context)
             return answer
@@ -183,8 +181,7 @@ class SearchMethods:
                 max_bytes=PART_BYTES,
                 plain_records=True,
             )
-            answer: broker_pb2.FetchResponse = await self._dispatcher.call(FETCH, request, context)
-            return answer
+            return await self._dispatcher.call(rpc_methods.FETCH, request, context)
 
         return await Scan(search, read, _deadline(context.narrowed(SEARCH_MS))).run()
 
@@ -219,7 +216,7 @@ class SearchMethods:
         home = partition_for_key(key, len(topic.partitions))
         search = Search(topic=topic.name, partitions=[home], key=key, limit=1, preview_bytes=KEY_PREVIEW_BYTES)
         try:
-            answer = await self._dispatcher.call(SEARCH, search, context)
+            answer = await self._dispatcher.call(rpc_methods.SEARCH_RECORDS, search, context)
         except PermissionDenied:
             return
         except RaftmqError:

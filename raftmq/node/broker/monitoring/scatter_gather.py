@@ -7,16 +7,14 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any
 
-from google.protobuf.message import Message
-
 from raftmq.common.auth.principals import NODE, Caller
 from raftmq.common.ids import NodeId
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.security.authorizer import full_name
 
 PART_MS = 2_000
 """Timeout for another node's part of a response. A late part is omitted."""
@@ -35,17 +33,17 @@ class AllNodes:
         return NODE if self._dispatcher.authorizer is None else context.caller
 
     async def call(
-        self, method: str, request: Message, context: CallContext, caller: Caller | None = None
-    ) -> list[Any]:
+        self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, caller: Caller | None = None
+    ) -> list[ResponseT]:
         """Call `method` on every node and return the responses that arrive in time."""
         caller = caller or self.caller(context)
 
-        async def ask(node: NodeId) -> Any:
+        async def ask(node: NodeId) -> ResponseT | None:
             part: Any = deepcopy(request)
             part.node_id = node
             own = CallContext.starting(context.within(PART_MS), caller, wait_for_leader=False)
             try:
-                return await self._dispatcher.call(full_name(method), part, own)
+                return await self._dispatcher.call(method, part, own)
             except RaftmqError:
                 return None
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
@@ -21,7 +22,7 @@ from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPart
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Responders, Target
+from raftmq.node.broker.dispatch.method_table import MethodHandler, Responders, Target, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import (
     alerts,
@@ -41,7 +42,6 @@ from raftmq.node.broker.monitoring.queue_history import QueueLevels
 from raftmq.node.broker.monitoring.rate_sampler import Activity, add_queue
 from raftmq.node.broker.monitoring.scatter_gather import PART_MS, AllNodes
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
@@ -77,19 +77,19 @@ class MonitoringService:
         self._snapshots = ClusterSnapshots(nodes, dispatcher)
         self._node_snapshots = ClusterSnapshots(nodes, dispatcher, without_topics=True)
 
-    def entries(self) -> dict[str, MethodHandler]:
+    def entries(self) -> list[MethodHandler]:
         named_node = self._nodes.target
-        return {
-            "Monitoring.GetOverview": MethodHandler(self.get_overview, reads=True),
-            "Monitoring.GetHistory": MethodHandler(self.get_history, reads=True, target=named_node),
-            "Monitoring.ListTopicActivity": MethodHandler(self.list_topics, reads=True, target=named_node),
-            "Monitoring.ListGroupActivity": MethodHandler(self.list_groups, reads=True, target=named_node),
-            "Monitoring.ListQueueActivity": MethodHandler(self.list_queues, reads=True, target=named_node),
-            "Monitoring.Explain": MethodHandler(self.explain, reads=True),
-            "Monitoring.TraceRecord": MethodHandler(self.trace_record, reads=True, target=self._record_target),
-            "Monitoring.ListConcerns": MethodHandler(self.list_concerns, reads=True, target=named_node),
-            "Monitoring.DescribeSettings": MethodHandler(self.describe_settings, reads=True),
-        }
+        return [
+            unary(rpc_methods.GET_OVERVIEW, self.get_overview),
+            unary(rpc_methods.GET_HISTORY, self.get_history, target=named_node),
+            unary(rpc_methods.LIST_TOPIC_ACTIVITY, self.list_topics, target=named_node),
+            unary(rpc_methods.LIST_GROUP_ACTIVITY, self.list_groups, target=named_node),
+            unary(rpc_methods.LIST_QUEUE_ACTIVITY, self.list_queues, target=named_node),
+            unary(rpc_methods.EXPLAIN, self.explain),
+            unary(rpc_methods.TRACE_RECORD, self.trace_record, target=self._record_target),
+            unary(rpc_methods.LIST_CONCERNS, self.list_concerns, target=named_node),
+            unary(rpc_methods.DESCRIBE_SETTINGS, self.describe_settings),
+        ]
 
     # -- the cluster -------------------------------------------------------------------------------------------------
 
@@ -103,7 +103,7 @@ class MonitoringService:
             self.list_groups(furthest_behind, context),
             # Called as the node: the result is a cluster-wide total that reveals no names.
             self._all_nodes.call(
-                "Monitoring.ListQueueActivity", monitoring_pb2.ListQueueActivityRequest(), context, NODE
+                rpc_methods.LIST_QUEUE_ACTIVITY, monitoring_pb2.ListQueueActivityRequest(), context, NODE
             ),
         )
         response = overview(snapshot, past.usages)
@@ -123,7 +123,7 @@ class MonitoringService:
         elif request.node_id:
             past, usages = self._activity.history.to_proto(), [self._activity.usage()]
         else:
-            parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
+            parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
             past, usages = (
                 metric_history.join(part.history for part in parts),
                 [one for part in parts for one in part.usages],
@@ -137,7 +137,7 @@ class MonitoringService:
         group = QueueGroupMethods(self._view).group(request.queue.topic, request.queue.group)
         if request.node_id:
             return self._activity.queue_history.to_proto(group.id)
-        parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
+        parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
         # Nodes of earlier releases ignore the queue, and send their own series.
         return metric_history.join(
             part.history for part in parts if all(one.name in QueueLevels._fields for one in part.history.series)
@@ -152,8 +152,8 @@ class MonitoringService:
             return response
         (snapshot, leaderless), parts, groups, (queues, _), transactions = await asyncio.gather(
             self._node_snapshot(),
-            self._all_nodes.call("Monitoring.ListConcerns", request, context),
-            self._all_nodes.call("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
+            self._all_nodes.call(rpc_methods.LIST_CONCERNS, request, context),
+            self._all_nodes.call(rpc_methods.LIST_GROUP_ACTIVITY, monitoring_pb2.ListGroupActivityRequest(), context),
             self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
             self._open_transactions(context),
         )
@@ -204,7 +204,7 @@ class MonitoringService:
         request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
         own = CallContext.starting(context.within(PART_MS), self._all_nodes.caller(context), wait_for_leader=False)
         try:
-            answer = await self._dispatcher.call(full_name("Transactions.ListTransactions"), request, own)
+            answer = await self._dispatcher.call(rpc_methods.LIST_TRANSACTIONS, request, own)
         except RaftmqError:
             return ()  # a coordinator has no leader, which raises its own alert
         return list(answer.transactions)
@@ -248,7 +248,7 @@ class MonitoringService:
         if is_by_name or len(names) <= paging.ROWS_MAX < len(image.topics):
             part.topics.extend(names)  # so that a page costs the same however many topics there are
         rows = {name: self._topic_row(image.topics[name]) for name in names}
-        parts = await self._all_nodes.call("Monitoring.ListTopicActivity", part, context) if names else []
+        parts = await self._all_nodes.call(rpc_methods.LIST_TOPIC_ACTIVITY, part, context) if names else []
         response.silent_node_ids.extend(self._all_nodes.missing(parts) if names else ())
         for answer in parts:
             for activity in answer.topics:
@@ -281,7 +281,7 @@ class MonitoringService:
             response.groups.extend(self._activity.groups(self._dispatcher.sees(context.caller)))
             return response
         paging.check(request, monitoring_pb2.GroupActivity)
-        parts = await self._all_nodes.call("Monitoring.ListGroupActivity", request, context)
+        parts = await self._all_nodes.call(rpc_methods.LIST_GROUP_ACTIVITY, request, context)
         response.silent_node_ids.extend(self._all_nodes.missing(parts))
         wanted = request.name_contains.lower()
         rows = [group for part in parts for group in part.groups if wanted in group.group.lower()]
@@ -332,7 +332,7 @@ class MonitoringService:
                     )
         if not rows:
             return [], []
-        parts = await self._all_nodes.call("Monitoring.ListQueueActivity", request, context)
+        parts = await self._all_nodes.call(rpc_methods.LIST_QUEUE_ACTIVITY, request, context)
         for part in parts:
             for queue in part.queues:
                 if (queue.topic, queue.group) in rows:
@@ -400,7 +400,7 @@ class MonitoringService:
                 )
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
-                group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
+                group = await dispatcher.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked, own)
                 state = group_diagnostics.explain_group(group, self._clock.wall_ms())
                 behind = group_diagnostics.standing(group) if group.members else ()
                 return (
@@ -410,7 +410,7 @@ class MonitoringService:
                 )
             case "queue":
                 asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
-                queue = await dispatcher.call(full_name("Queue.DescribeGroup"), asked_queue, own)
+                queue = await dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked_queue, own)
                 sources = self._dead_letter_sources(request.queue.topic, dispatcher.sees(context.caller))
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
@@ -430,7 +430,7 @@ class MonitoringService:
                 return found
             case "operation_id":
                 operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
-                answer = await dispatcher.call(full_name("Cluster.GetOperation"), operation, own)
+                answer = await dispatcher.call(rpc_methods.GET_OPERATION, operation, own)
                 return diagnostics.explain_operation(
                     protobuf_conversion.operation(answer.operation), self._clock.wall_ms()
                 )
@@ -444,7 +444,7 @@ class MonitoringService:
         """
         request = connections_pb2.ListConnectionsRequest(topic=queue.topic, group=queue.group, limit=1)
         own = CallContext.starting(context.within(LIMIT_MS), NODE)
-        response = await self._dispatcher.call(full_name("Connections.ListConnections"), request, own)
+        response = await self._dispatcher.call(rpc_methods.LIST_CONNECTIONS, request, own)
         return max((row.oldest_unacknowledged.ToMilliseconds() for row in response.connections), default=0)
 
     async def _explain_blocking_transaction(
@@ -531,15 +531,13 @@ class MonitoringService:
         async def committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
             asked = groups_pb2.FetchOffsetsRequest(group=name, topics=[wanted])
             try:
-                answer: groups_pb2.FetchOffsetsResponse = await dispatcher.call(
-                    full_name("Groups.FetchOffsets"), asked, own
-                )
+                answer = await dispatcher.call(rpc_methods.FETCH_OFFSETS, asked, own)
             except RaftmqError:
                 return ()
             return answer.offsets
 
         try:
-            listed = await dispatcher.call(full_name("Groups.ListConsumerGroups"), listing, own)
+            listed = await dispatcher.call(rpc_methods.LIST_CONSUMER_GROUPS, listing, own)
         except RaftmqError:
             return ()  # the trace is still useful without the coordinators
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.health.assessment import count, duration
+from raftmq.common.rpc import Method, RequestT
 from raftmq.errors import PreconditionFailed
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
-from raftmq.node.broker.rpc_methods import RequestT, Rpc
 from raftmq.v1 import cluster_pb2
 
 
@@ -47,7 +47,7 @@ async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) ->
 
 
 async def _operation(
-    planning: PlanContext, method: Rpc[RequestT, Any], request: RequestT, summary: str, line: str
+    planning: PlanContext, method: Method[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
     def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
         """Return the planned replica moves without their target nodes, which are chosen only when each move starts."""

@@ -11,12 +11,12 @@ from google.protobuf.message import Message
 
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
+from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.errors import InvalidArgument, PlanOutdated, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.rpc_methods import RequestT, ResponseT, Rpc
 
 
 class PlanContext:
@@ -31,38 +31,36 @@ class PlanContext:
     def sees(self) -> Sees:
         return self._calls.sees(self._context.caller)
 
-    def may(self, method: Rpc[RequestT, Any], request: RequestT) -> bool:
+    def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
         """Return whether the caller is allowed to make this call."""
         try:
-            self._calls.check(method.name, request, self._context.caller)
+            self._calls.check(method, request, self._context.caller)
         except RaftmqError:
             return False
         return True
 
-    async def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
+    async def authorize(self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise an error and write an audit log entry if the caller may not make this call. Do this before
         any lookup.
         """
         try:
-            self._calls.check(method.name, request, self._context.caller)
+            self._calls.check(method, request, self._context.caller)
         except RaftmqError as error:
-            await self._audited(method.name, request, _raising(error))
+            await self._audited(method, request, _raising(error))
 
-    async def read(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def read(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make a call that changes nothing, as the caller."""
         await self.authorize(method, request)
-        response: ResponseT = await self._calls.call(method.name, request, self._context)
-        return response
+        return await self._calls.call(method, request, self._context)
 
-    async def read_as_node(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def read_as_node(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make a read-only call with the node's own permissions.
 
         Use this only for figures about a change that ``authorize`` has allowed.
         """
-        response: ResponseT = await self._calls.call(method.name, request, CallContext(self._context.deadline, NODE))
-        return response
+        return await self._calls.call(method, request, CallContext(self._context.deadline, NODE))
 
-    async def validate(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def validate(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Dry-run an API call, by setting ``validate_only`` in `request` for the duration of the call."""
         flagged: Any = request
         flagged.validate_only = True
@@ -70,20 +68,18 @@ class PlanContext:
         flagged.validate_only = False
         return response
 
-    async def change(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make the call as the caller, and audit it."""
-        call = self._calls.call(method.name, request, self._context)
-        response: ResponseT = await self._audited(method.name, request, call)
-        return response
+        return await self._audited(method, request, self._calls.call(method, request, self._context))
 
-    async def _audited(self, name: str, request: Message, operation: Awaitable[Any]) -> Any:
+    async def _audited(self, method: AnyMethod, request: Message, operation: Awaitable[ResponseT]) -> ResponseT:
         authorizer = self._calls.authorizer
-        if authorizer is None or name not in authorizer.administrative:
+        if authorizer is None or not method.is_administrative:
             return await operation
-        return await authorizer.noted(name, request, self._context.caller, operation)
+        return await authorizer.noted(method, request, self._context.caller, operation)
 
 
-async def _raising(error: RaftmqError) -> None:
+async def _raising(error: RaftmqError) -> Message:
     raise error
 
 
@@ -95,7 +91,7 @@ class Draft:
     """
 
     summary: str
-    method: Rpc[Any, Any]
+    method: AnyMethod
     requests: Sequence[Message]
     """The requests, which are made in order."""
     outcome: str | Callable[[Sequence[Any]], str]

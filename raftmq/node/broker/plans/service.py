@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.errors import (
     InvalidArgument,
@@ -24,7 +25,7 @@ from raftmq.errors import (
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
@@ -70,11 +71,11 @@ class PlanService:
         self._plans: dict[str, _StoredPlan] = {}
         """The stored plans by id, oldest first."""
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Plans.MakePlan": MethodHandler(self.make, reads=True),
-            "Plans.ApplyPlan": MethodHandler(self.apply, reads=False, target=self._node_of_plan),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.MAKE_PLAN, self.make),
+            unary(rpc_methods.APPLY_PLAN, self.apply, target=self._node_of_plan),
+        ]
 
     def _owner(self, context: CallContext) -> str:
         """Return the owner name under which the caller's previewed changes (plans) are stored. Without ACLs, all

@@ -13,7 +13,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import Offset, QueueId
 from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
@@ -24,7 +24,7 @@ from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGro
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import (
     OFFSET_MAX,
     duration_ms,
@@ -64,18 +64,18 @@ class QueueAdminMethods:
         self._view = view
         self._groups = groups
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Queue.DescribeGroup": MethodHandler(self.describe, reads=True, target=self._describe_target),
-            "Queue.FindProcessedKeys": MethodHandler(self.find_processed, reads=True, target=self._processed_target),
-            "Queue.Peek": MethodHandler(self.peek, reads=True, target=self._peek_target),
-            "Queue.Redrive": MethodHandler(self.redrive, reads=False, target=self._redrive_target),
-            "Queue.DropParked": MethodHandler(self.drop_parked, reads=False, target=self._drop_target),
-            "Queue.Purge": MethodHandler(self.purge, reads=False, target=self._purge_target),
-            "Queue.SeekGroup": MethodHandler(self.seek, reads=False, target=self._seek_target),
-            "Queue.ResumeGroup": MethodHandler(self.resume, reads=False, target=self._resume_target),
-            "Queue.CancelScheduled": MethodHandler(self.cancel, reads=False, target=self._cancel_target),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.DESCRIBE_GROUP, self.describe, target=self._describe_target),
+            unary(rpc_methods.FIND_PROCESSED_KEYS, self.find_processed, target=self._processed_target),
+            unary(rpc_methods.PEEK, self.peek, target=self._peek_target),
+            unary(rpc_methods.REDRIVE, self.redrive, target=self._redrive_target),
+            unary(rpc_methods.DROP_PARKED, self.drop_parked, target=self._drop_target),
+            unary(rpc_methods.PURGE, self.purge, target=self._purge_target),
+            unary(rpc_methods.SEEK_GROUP, self.seek, target=self._seek_target),
+            unary(rpc_methods.RESUME_GROUP, self.resume, target=self._resume_target),
+            unary(rpc_methods.CANCEL_SCHEDULED, self.cancel, target=self._cancel_target),
+        ]
 
     # -- describe ----------------------------------------------------------------------------------------------------
 

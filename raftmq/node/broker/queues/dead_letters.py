@@ -20,6 +20,7 @@ from itertools import groupby
 
 import structlog
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.exchanges import Router
@@ -33,7 +34,6 @@ from raftmq.errors import DataLoss, RaftmqError, Unroutable
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.produce import PRODUCE
 from raftmq.node.broker.queues.dead_letter_copies import Copies
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
@@ -236,7 +236,7 @@ class DeadLetters:
         """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
-                await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
+                await self._dispatcher.call(rpc_methods.PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
             except RaftmqError as error:
                 self._failed(group, error)
                 return error

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
 from raftmq.node.broker.dispatch.request_validation import expect_named
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
@@ -21,12 +22,12 @@ class QueueGroupMethods:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {
-            "Queue.SetGroup": MethodHandler(self.set_group, reads=False, target=self._set_target),
-            "Queue.DeleteGroup": by_controller(self.delete_group, topic="topic", group="group"),
-            "Queue.ListGroups": MethodHandler(self.list_groups, reads=True),
-        }
+    def entries(self) -> list[MethodHandler]:
+        return [
+            unary(rpc_methods.SET_GROUP, self.set_group, target=self._set_target),
+            by_controller(rpc_methods.DELETE_GROUP, self.delete_group, topic="topic", group="group"),
+            unary(rpc_methods.LIST_GROUPS, self.list_groups),
+        ]
 
     # -- lookups -----------------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import PartitionId
 from raftmq.core.metadata.image import TopicRecord
@@ -33,7 +33,7 @@ from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
@@ -42,8 +42,6 @@ from raftmq.node.replica.queues.request_types import DeliveryToken, Received, Re
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
 
-METHOD = "/raftmq.v1.Queue/Receive"
-RELEASE = "/raftmq.v1.Queue/Release"
 MESSAGES_MAX = 10_000
 BYTES_DEFAULT = 1024 * 1024
 BYTES_MAX = 4 * 1024 * 1024
@@ -124,8 +122,8 @@ class ReceiveMethod:
         self._groups = groups
         self._turns: dict[tuple[str, str], int] = {}
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {"Queue.Receive": MethodHandler(self.receive, reads=False, target=self.target)}
+    def entries(self) -> list[MethodHandler]:
+        return [unary(rpc_methods.RECEIVE, self.receive, target=self.target)]
 
     def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
         """Validate `request` and route it to the partition leader. Return None if any partition will do."""
@@ -293,7 +291,7 @@ class ReceiveMethod:
         at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), wait_for_leader=False)
         try:
             answers = await asyncio.gather(
-                *(self._dispatcher.call(METHOD, part, at_once) for part in parts), return_exceptions=True
+                *(self._dispatcher.call(rpc_methods.RECEIVE, part, at_once) for part in parts), return_exceptions=True
             )
         except asyncio.CancelledError:
             release_unused(self._dispatcher, request, response)
@@ -329,7 +327,7 @@ class ReceiveMethod:
         """Receive the messages that one partition has ready, without waiting."""
         dispatcher, asked = self._dispatcher, self._request_for(request, partition, 0)
         try:
-            answer: queue_pb2.ReceiveResponse = await dispatcher.call(METHOD, asked, context)
+            answer = await dispatcher.call(rpc_methods.RECEIVE, asked, context)
         except asyncio.CancelledError:
             release_unused(dispatcher, asked, None)
             raise
@@ -357,7 +355,7 @@ class ReceiveMethod:
 
         try:
             plan = FanOut(parts, merge, _limit_ms(request), until=_has_messages)
-            response: queue_pb2.ReceiveResponse = await dispatcher.fan_out(METHOD, plan, context)
+            response: queue_pb2.ReceiveResponse = await dispatcher.fan_out(rpc_methods.RECEIVE, plan, context)
             return response
         finally:
             for cancelled in unanswered.values():
@@ -404,11 +402,11 @@ def release_unused(
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
-        found = await dispatcher.call(METHOD, _ended(request), context) if answer is None else answer
+        found = await dispatcher.call(rpc_methods.RECEIVE, _ended(request), context) if answer is None else answer
         if found.messages:
             unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
             unused.tokens.extend(message.token for message in found.messages)
-            await dispatcher.call(RELEASE, unused, context)
+            await dispatcher.call(rpc_methods.RELEASE, unused, context)
 
     in_background(release)
 

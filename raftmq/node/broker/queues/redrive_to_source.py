@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
@@ -25,10 +26,9 @@ from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.header_signatures import AMQP_SEAL, DEAD_LETTER_SEAL
 from raftmq.core.records.headers import DEAD_LETTER_PREFIX, DEATH_VALID_IN, LAST_DEATH_QUEUE, LEGACY_AMQP_ENVELOPE
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler
+from raftmq.node.broker.dispatch.method_table import MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues, DeadLetterSource
@@ -89,8 +89,8 @@ class MoveBackMethod:
         self._groups = groups
         self._dispatcher = dispatcher
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {"Queue.MoveBack": MethodHandler(self.move_back, reads=False, target=self._check)}
+    def entries(self) -> list[MethodHandler]:
+        return [unary(rpc_methods.MOVE_BACK, self.move_back, target=self._check)]
 
     def _check(self, request: queue_pb2.MoveBackRequest) -> None:
         self._view.topic(request.topic)
@@ -135,7 +135,7 @@ class _Move:
     async def run(self, group_id: int) -> None:
         request, call, context = self._request, self._dispatcher.call, self._context
         working = context.narrowed(min(WORK_MS, context.remaining_ms // 2))
-        bounds = await call(rpc_methods.LIST_OFFSETS.name, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
+        bounds = await call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
         ends = {part.partition: part.high_watermark for part in bounds.partitions}
         while working.remaining_ms and len(self._held) < HELD_MAX:
             wanted = min(
@@ -155,11 +155,11 @@ class _Move:
                     records=[_restored(message.record) for message in batch],
                     record_ids=[f"move back {group_id} {message.partition} {message.offset}" for message in batch],
                 )
-                await call(rpc_methods.PRODUCE.name, produce, context)
+                await call(rpc_methods.PRODUCE, produce, context)
                 tokens = [message.token for message in batch]
                 self.response.moved += len(tokens)
                 await call(
-                    rpc_methods.ACK.name,
+                    rpc_methods.ACK,
                     queue_pb2.AckRequest(topic=request.topic, group=request.group, tokens=tokens),
                     context,
                 )
@@ -177,9 +177,7 @@ class _Move:
             key_run_max=count,
             only_existing_group=True,
         )
-        response: queue_pb2.ReceiveResponse = await self._dispatcher.call(
-            rpc_methods.RECEIVE.name, request, self._context
-        )
+        response = await self._dispatcher.call(rpc_methods.RECEIVE, request, self._context)
         return response.messages
 
     def _by_destination(
@@ -225,7 +223,7 @@ class _Move:
                 topic=self._request.topic, group=self._request.group, tokens=sorted(self._held), undelivered=True
             )
             with suppress(RaftmqError):
-                await self._dispatcher.call(rpc_methods.RELEASE.name, request, CallContext.starting(RELEASE_MS, NODE))
+                await self._dispatcher.call(rpc_methods.RELEASE, request, CallContext.starting(RELEASE_MS, NODE))
 
 
 def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:

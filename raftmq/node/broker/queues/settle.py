@@ -19,7 +19,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import CallerKind
 from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -29,7 +29,7 @@ from raftmq.core.records.column_decoder import check_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
@@ -78,11 +78,10 @@ class SettleMethods:
         self._consumer_timeout = consumer_timeout
         self._groups = groups
 
-    def entries(self) -> dict[str, MethodHandler]:
-        entry = MethodHandler(self.settle, reads=False, target=self.target)
-        names = ("Ack", "Release", "Retry", "Park", "Extend")
-        publish = MethodHandler(self.ack_and_publish, reads=False, target=self._publish_target)
-        return {**{f"Queue.{name}": entry for name in names}, "Queue.AckAndPublish": publish}
+    def entries(self) -> list[MethodHandler]:
+        settling = rpc_methods.ACK, rpc_methods.RELEASE, rpc_methods.RETRY, rpc_methods.PARK, rpc_methods.EXTEND
+        publish = unary(rpc_methods.ACK_AND_PUBLISH, self.ack_and_publish, target=self._publish_target)
+        return [*(MethodHandler(method, self.settle, self.target) for method in settling), publish]
 
     # -- settle and extend -------------------------------------------------------------------------------------------
 

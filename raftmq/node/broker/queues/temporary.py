@@ -6,16 +6,16 @@ import asyncio
 import heapq
 from collections.abc import Iterable
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler
+from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import queue_pb2
 
-METHOD = "/raftmq.v1.Queue/ListTemporaryQueues"
 LISTED_MAX = 1_000
 NODE_MS = 2_000
 """Timeout for another node's response."""
@@ -26,8 +26,8 @@ class TemporaryQueueMethod:
         self._view = view
         self._dispatcher = dispatcher
 
-    def entries(self) -> dict[str, MethodHandler]:
-        return {"Queue.ListTemporaryQueues": MethodHandler(self.list, reads=True, target=self._target)}
+    def entries(self) -> list[MethodHandler]:
+        return [unary(rpc_methods.LIST_TEMPORARY_QUEUES, self.list, target=self._target)]
 
     def _target(self, request: queue_pb2.ListTemporaryQueuesRequest) -> AtNode | None:
         node = NodeId(request.node_id)
@@ -62,9 +62,7 @@ class TemporaryQueueMethod:
     async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:
         request = queue_pb2.ListTemporaryQueuesRequest(node_id=node, name_contains=text)
         try:
-            answer: queue_pb2.ListTemporaryQueuesResponse = await self._dispatcher.call(
-                METHOD, request, context.narrowed(NODE_MS)
-            )
+            answer = await self._dispatcher.call(rpc_methods.LIST_TEMPORARY_QUEUES, request, context.narrowed(NODE_MS))
         except RaftmqError:
             return None
         return answer

@@ -19,8 +19,9 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import InvalidArgument, Overloaded, QueuePaused, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, answer_within_ms
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -41,13 +42,13 @@ PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
 RETRY_MS = 100
 LEAVE_MS = 2_000
 _PUBLISHING = "ack_and_publish"
-_METHODS = {
-    _PUBLISHING: "/raftmq.v1.Queue/AckAndPublish",
-    "ack": "/raftmq.v1.Queue/Ack",
-    "release": "/raftmq.v1.Queue/Release",
-    "retry": "/raftmq.v1.Queue/Retry",
-    "park": "/raftmq.v1.Queue/Park",
-    "extend": "/raftmq.v1.Queue/Extend",
+_METHODS: dict[str, AnyMethod] = {
+    _PUBLISHING: rpc_methods.ACK_AND_PUBLISH,
+    "ack": rpc_methods.ACK,
+    "release": rpc_methods.RELEASE,
+    "retry": rpc_methods.RETRY,
+    "park": rpc_methods.PARK,
+    "extend": rpc_methods.EXTEND,
 }
 
 
@@ -118,7 +119,7 @@ class _ReceiveCalls:
             await stream.check_caller()
             budget.check(receive.BYTES_DEFAULT)
             response = queue_pb2.WorkResponse()
-            response.messages.CopyFrom(await self._dispatcher.call(receive.METHOD, request.subscription, context))
+            response.messages.CopyFrom(await self._dispatcher.call(rpc_methods.RECEIVE, request.subscription, context))
             size = response.ByteSize() if budget.limit else 0
             budget.take(size)
             try:
@@ -152,7 +153,7 @@ class _Worker:
                 )
         with _errors_in_subscription():
             await self._dispatcher.target(
-                receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
+                rpc_methods.RECEIVE, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
             )
 
     async def read(self, requests: object) -> None:
@@ -214,7 +215,7 @@ class _Worker:
             request = self._request(0)
             request.leave = True
             context = CallContext.starting(LEAVE_MS, NODE)
-            receive.in_background(lambda: self._dispatcher.call(receive.METHOD, request, context))
+            receive.in_background(lambda: self._dispatcher.call(rpc_methods.RECEIVE, request, context))
 
     async def pull(self) -> None:
         """Receive messages for as long as the client has credit."""
@@ -222,7 +223,7 @@ class _Worker:
             request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
                 with _errors_in_subscription():
-                    answer = await self._dispatcher.call(receive.METHOD, request, context)
+                    answer = await self._dispatcher.call(rpc_methods.RECEIVE, request, context)
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
                 continue

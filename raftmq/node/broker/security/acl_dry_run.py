@@ -17,9 +17,10 @@ from raftmq.common.auth.acl_rules import ANY_NAME, Operation, Resource, Rule, Ru
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.permissions import NAME_CHARACTERS, Permissions
 from raftmq.common.auth.principals import Caller, CallerKind
+from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, Unauthenticated
-from raftmq.node.broker.security.authorizer import checks_by_method
+from raftmq.node.broker.security.exemptions import is_exempt
 
 ADMINISTRATORS = ("admin",)
 """The administrators in the section that ``raftmq init --tls`` writes."""
@@ -46,25 +47,23 @@ class AclDryRun:
         self._image = image
         self._clock = clock
         self._permissions = Permissions(ADMINISTRATORS, rules)
-        self._checks = checks_by_method()
         self._missing: OrderedDict[_Missing, float] = OrderedDict()
         self._nameless: OrderedDict[str, float] = OrderedDict()
 
-    def look(self, method: str, request: Any, caller: Caller) -> None:
+    def look(self, method: AnyRpc, request: Any, caller: Caller) -> None:
         """Record the permissions that `caller` lacks for this call. Never raises."""
-        checks = self._checks.get(method)
-        if checks is None or caller.kind is CallerKind.NODE:
+        if method.needs is None or method.anonymous or caller.kind is CallerKind.NODE:
             return
         if caller.kind is not CallerKind.USER:
             if host := client_address.get():
                 self._note(self._nameless, host, HOSTS_MAX)
             return
-        for need, bit, names in checks:
+        for need in method.needs:
             try:
-                for _, name in names(request):
-                    has = self._permissions.rights(caller, need.resource, name) & bit
-                    if not has and not (need.unless and need.unless(request, caller, self._image())):
-                        missing = caller.name, need.resource, name[:NAME_CHARACTERS], bit
+                for _, name in need.names(request):
+                    has = self._permissions.rights(caller, need.resource, name) & need.bit
+                    if not has and not is_exempt(need, request, caller, self._image()):
+                        missing = caller.name, need.resource, name[:NAME_CHARACTERS], need.bit
                         self._note(self._missing, missing, MISSING_MAX)
             except (InvalidArgument, Unauthenticated):
                 pass  # too many names, which the method rejects anyway, or a login too old for this call

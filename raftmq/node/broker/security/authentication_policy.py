@@ -14,23 +14,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import Caller, CallerKind
+from raftmq.common.rpc import AnyRpc
 from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
-from raftmq.node.broker.security.authorizer import ANYBODY, NEEDS, Authorizer, full_name
+from raftmq.node.broker.security.authorizer import Authorizer
 
-Check = Callable[[str, Any, Caller], None]
+Check = Callable[[AnyRpc, Any, Caller], None]
 """Takes (method, request, caller) and raises a RaftmqError if the call is denied."""
-
-UNAUTHENTICATED_METHODS = frozenset(full_name(name) for name, needs in NEEDS.items() if needs is ANYBODY)
-"""The methods that are allowed before authentication."""
-_STREAMS = {
-    full_name("Broker.ProduceStream"): (Resource.TOPIC, Operation.WRITE),
-    full_name("Broker.Subscribe"): (Resource.TOPIC, Operation.READ),
-    full_name("Queue.Work"): (Resource.GROUP, Operation.READ),
-}
-"""The minimum permission that each message of a stream needs."""
 
 
 class Admission:
@@ -56,19 +47,19 @@ class Admission:
             return caller.kind in (CallerKind.USER, CallerKind.NODE)
         return not self._is_closed or caller.kind is not CallerKind.ANONYMOUS
 
-    def trusts(self, stream: str, caller: Caller) -> bool:
+    def trusts(self, stream: AnyRpc, caller: Caller) -> bool:
         """Return whether `caller` is authorized to use the streaming method `stream` on at least one resource.
 
         The result is False for methods that are allowed before authentication. A caller for which it is False cannot
         reserve memory through that stream.
         """
-        if stream in UNAUTHENTICATED_METHODS:
+        if stream.anonymous:
             return False
-        use = _STREAMS.get(stream)
+        use = stream.per_message
         return self.authorizer is None or use is None or self.authorizer.permissions.may_with_any(caller, *use)
 
-    def _check(self, method: str, request: Any, caller: Caller) -> None:
-        if not self.admits(caller) and method not in UNAUTHENTICATED_METHODS:
+    def _check(self, method: AnyRpc, request: Any, caller: Caller) -> None:
+        if not self.admits(caller) and not method.anonymous:
             raise Unauthenticated("this cluster requires a trusted client certificate")
         if self._acl_dry_run is not None:
             self._acl_dry_run.look(method, request, caller)

@@ -19,6 +19,7 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from math import inf
 
+from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.errors import InvalidArgument, QuotaExceeded
 from raftmq.node.controller.controller import Controller
@@ -28,30 +29,6 @@ from raftmq.node.replica.resource_limits import MemoryBudget
 CLIENT_ID_METADATA = "raftmq-client-id"
 CLIENTS_MAX = 10_000
 """Maximum number of clients with buckets. Beyond it, the least recently seen clients' buckets are reset."""
-PRODUCING = frozenset(
-    {
-        "/raftmq.v1.Broker/Produce",
-        "/raftmq.v1.Broker/ProduceStream",
-        "/raftmq.v1.Exchanges/Publish",
-        "/raftmq.v1.Mirrors/AppendMirrored",
-        "/raftmq.v1.Queue/AckAndPublish",
-        "/raftmq.v1.Queue/Work",
-    }
-)
-FETCHING = frozenset(
-    {
-        "/raftmq.v1.Backup/ReadLog",
-        "/raftmq.v1.Backup/ReadState",
-        "/raftmq.v1.Broker/Fetch",
-        "/raftmq.v1.Broker/Subscribe",
-        "/raftmq.v1.Groups/Poll",
-        "/raftmq.v1.Queue/Peek",
-        "/raftmq.v1.Queue/Receive",
-        "/raftmq.v1.Queue/Work",
-    }
-)
-FREE = ("/raftmq.v1.Access/", "/raftmq.v1.Admin/", "/raftmq.v1.Cluster/", "/raftmq.v1.Connections/Close")
-"""Services exempt from quotas and the memory budget, so that operators and logins are never blocked."""
 
 
 class Bucket:
@@ -97,7 +74,7 @@ class Quotas:
     def active(self) -> bool:
         return bool(self._controller.image.quotas)
 
-    def admit(self, client: str, method: str, size: int) -> None:
+    def admit(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
         quota, wait_s = self._worst(client, method, _quotas_checked_for(method))
         if wait_s > 0:
@@ -110,12 +87,12 @@ class Quotas:
             )
         self._take(client, method, size)
 
-    def answered(self, client: str, method: str, size: int) -> None:
+    def answered(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
-        if method in FETCHING:
+        if method.fetches:
             self._charge(client, "fetch_bytes_per_s", size)
 
-    async def until_admitted(self, client: str, method: str, size: int) -> None:
+    async def until_admitted(self, client: str, method: AnyRpc, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
         await self._wait_for_quota(client, method, _quotas_checked_for(method))
         self._take(client, method, size)
@@ -129,12 +106,12 @@ class Quotas:
             return inf
         return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._share(), self._now()) else bucket.balance
 
-    async def wait_for_quota(self, client: str, method: str) -> None:
+    async def wait_for_quota(self, client: str, method: AnyRpc) -> None:
         """Wait until the quota of `client` allows another response of `method` to be sent."""
-        if method in FETCHING:
+        if method.fetches:
             await self._wait_for_quota(client, method, ("fetch_bytes_per_s",))
 
-    async def _wait_for_quota(self, client: str, method: str, names: Sequence[str]) -> None:
+    async def _wait_for_quota(self, client: str, method: AnyRpc, names: Sequence[str]) -> None:
         quota, wait_s = self._worst(client, method, names)
         if wait_s > 0:
             self.delayed[quota] += 1
@@ -143,7 +120,7 @@ class Quotas:
             await asyncio.sleep(min(wait_s, 1.0))  # quotas may have been raised meanwhile
             quota, wait_s = self._worst(client, method, names)
 
-    async def paced(self, requests: AsyncIterator[bytes], client: str, method: str) -> AsyncIterator[bytes]:
+    async def paced(self, requests: AsyncIterator[bytes], client: str, method: AnyRpc) -> AsyncIterator[bytes]:
         """Yield the messages of a stream, throttled to the quota of `client`."""
         async for data in requests:
             if self.active:
@@ -162,17 +139,17 @@ class Quotas:
         if len(self.held) > CLIENTS_MAX:
             self.held.popitem(last=False)
 
-    def _take(self, client: str, method: str, size: int) -> None:
-        if method.startswith(FREE):
+    def _take(self, client: str, method: AnyRpc, size: int) -> None:
+        if method.free:
             return
         self._charge(client, "requests_per_s", 1)
-        if method in PRODUCING:
+        if method.produces:
             self._charge(client, "produce_bytes_per_s", size)
 
-    def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
+    def _worst(self, client: str, method: AnyRpc, names: Sequence[str]) -> tuple[str, float]:
         """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
         quota = self._quota_of(client)
-        if quota is None or method.startswith(FREE):
+        if quota is None or method.free:
             return "", 0.0
         now, share, buckets = self._now(), self._share(), self._buckets_of(client, quota)
         worst = ("", 0.0)
@@ -217,7 +194,7 @@ class Allowance:
     reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
     """
 
-    def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
+    def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: AnyRpc) -> None:
         self._quotas = quotas
         self._budget = budget
         self._client = client
@@ -270,13 +247,13 @@ def _other_names(client: str) -> tuple[str, ...]:
     return f"@{host}", f"@ipv4:{host}"
 
 
-def _quotas_checked_for(method: str) -> tuple[str, ...]:
+def _quotas_checked_for(method: AnyRpc) -> tuple[str, ...]:
     """Return the quotas that are checked before a call of `method`.
 
     Acknowledgements and rejections skip the fetch quota, because their leases would expire while they wait.
     """
-    if method in PRODUCING:
+    if method.produces:
         return "requests_per_s", "produce_bytes_per_s"
-    if method in FETCHING:
+    if method.fetches:
         return "requests_per_s", "fetch_bytes_per_s"
     return ("requests_per_s",)

@@ -16,6 +16,7 @@ from base64 import b64decode
 from collections.abc import Collection, Sequence
 from hashlib import sha256
 
+from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.exchanges import Route
 from raftmq.core.metadata.cross_protocol_queues import limiting_groups
@@ -23,9 +24,8 @@ from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchange_routing import Headers
-from raftmq.node.broker.exchanges import PUBLISH, TOPICS_MAX
+from raftmq.node.broker.exchanges import TOPICS_MAX
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
@@ -109,7 +109,7 @@ def _message(session: Session, topic: ExchangeRecord, params: Json) -> Message:
 async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
     context, size = session.context, sum(message.size for message in messages)
     if context.calls.quotas.active:
-        await context.calls.quotas.until_admitted(session.quota_principal, PUBLISH, size)
+        await context.calls.quotas.until_admitted(session.quota_principal, rpc_methods.PUBLISH, size)
     image = context.cluster.image
     routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
     ways = [(message, _ways(route)) for message, (route, _) in zip(messages, routes, strict=True)]

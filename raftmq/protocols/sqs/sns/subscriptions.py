@@ -10,9 +10,9 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from raftmq.common import rpc_methods
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord
 from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopic
-from raftmq.node.broker import rpc_methods
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in

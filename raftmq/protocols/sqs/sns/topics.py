@@ -6,11 +6,11 @@ import base64
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.exchanges import SNS, ExchangeRecord
 from raftmq.core.metadata.feature_gates import SNS_ATTRIBUTES
 from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownExchange
-from raftmq.node.broker import rpc_methods
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, queue_in
 from raftmq.protocols.sqs.request_parameters import Json

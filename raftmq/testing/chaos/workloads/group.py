@@ -16,6 +16,7 @@ from typing import Any
 from raftmq.client import Client, GroupConsumer
 from raftmq.client._consume.membership import CoordinatorCalls, Partition
 from raftmq.client.groups import CommittedOffset
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
 from raftmq.testing.chaos.experiment import ConsumerGroup
 from raftmq.testing.chaos.workloads.shared_state import Load, lag_of
@@ -99,9 +100,9 @@ class _Calls(CoordinatorCalls):
         self._consumer = consumer
         self._load = load
 
-    async def call(self, select: Any, request: Any, **options: Any) -> Any:
+    async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
         if not isinstance(request, groups_pb2.CommitOffsetsRequest):
-            return await super().call(select, request, **options)
+            return await super().call(method, request, **options)
         load = self._load
         offsets = {load.partition_name(committed.partition): committed.offset for committed in request.offsets}
         uncommitted = self._consumer._taking.keys() - self._consumer._commits.committed.keys()
@@ -114,7 +115,7 @@ class _Calls(CoordinatorCalls):
             offsets=offsets,
             begins=sorted(begins),
         ) as said:
-            answer = await super().call(select, request, **options)
+            answer = await super().call(method, request, **options)
             refused = {load.partition_name(error.partition): error.error.reason for error in answer.refused}
             if refused and options["doubt"].is_there:
                 said["error"] = "REFUSED"  # an earlier attempt may have taken effect

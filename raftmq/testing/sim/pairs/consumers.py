@@ -15,7 +15,7 @@ from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import ConsumedRecord
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError
 from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, OwnLease, id_in
 from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTIONS
@@ -23,7 +23,6 @@ from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPI
 from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workload import Task
-from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import queue_pb2
 
 WAIT_MS = 300
@@ -52,7 +51,7 @@ class TokenWorker:
         while True:
             asked, messages = context.now(), []
             with context.tolerating_errors():
-                messages = (await self._call(SimChannel.queue.Receive, request, WAIT_MS)).messages
+                messages = (await self._call(rpc_methods.RECEIVE, request, WAIT_MS)).messages
             await asyncio.gather(*[self._handle(wire, asked) for wire in messages])
             if not messages:
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -86,7 +85,7 @@ class TokenWorker:
         context, rng = self._context, self._task.rng
         lease_ms, asked = int(context.plan.lease_ms * rng.choice((0, 0.5, 3))), context.now()
         request = queue_pb2.ExtendRequest(tokens=[token], lease=to_duration(lease_ms), alone=True)
-        await self._settle(SimChannel.queue.Extend, request)
+        await self._settle(rpc_methods.EXTEND, request)
         context.counts["per-message leases set"] += 1
         context.journal.leases.append(OwnLease(delivery, asked + 1000 * lease_ms))
         if rng.random() < 0.5:
@@ -94,14 +93,14 @@ class TokenWorker:
             await self._acknowledge(delivery.message, token)
 
     async def _retry(self, token: bytes) -> None:
-        await self._settle(SimChannel.queue.Retry, queue_pb2.RetryRequest(tokens=[token], delay=to_duration(100)))
+        await self._settle(rpc_methods.RETRY, queue_pb2.RetryRequest(tokens=[token], delay=to_duration(100)))
 
     async def _acknowledge(self, message: Message, token: bytes) -> None:
         context = self._context
         completion = Completion(invoked=context.now(), group=self._group, message=message)
         context.journal.completions.append(completion)
         try:
-            await self._settle(SimChannel.queue.Ack, queue_pb2.AckRequest(tokens=[token]))
+            await self._settle(rpc_methods.ACK, queue_pb2.AckRequest(tokens=[token]))
         except RaftmqError as error:
             completion.failed(context.now(), error)
             raise

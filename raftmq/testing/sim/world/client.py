@@ -6,68 +6,27 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
 from raftmq.client._net.receive_streams import ReceiveStreams
 from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
 from raftmq.client.retry import RetryPolicy
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import NodeId
+from raftmq.common.rpc import AnyMethod, StreamMethod
 from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
 from raftmq.testing.sim.world.work_stream import SimWorkStream
-from raftmq.v1 import (
-    access_pb2_grpc,
-    admin_pb2_grpc,
-    backup_pb2_grpc,
-    broker_pb2_grpc,
-    cluster_pb2_grpc,
-    exchanges_pb2_grpc,
-    groups_pb2_grpc,
-    mirrors_pb2_grpc,
-    queue_pb2_grpc,
-    transactions_pb2_grpc,
-)
 
 STREAM_DELAY_MAX_S = 0.15
 
 
-class _Method(NamedTuple):
-    """Describes a simulated RPC method and how to decode its response."""
-
-    name: str
-    read: Callable[[bytes], Any]
-
-
-class _Methods:
-    """Stands in for a gRPC channel, so that the methods of generated stubs become ``_Method`` objects."""
-
-    def unary_unary(self, name: str, *, response_deserializer: Callable[[bytes], Any], **_: object) -> _Method:
-        return _Method(name, response_deserializer)
-
-    unary_stream = stream_stream = unary_unary
-
-
-_METHODS: Any = _Methods()
-
-
 class SimChannel(NodeChannel):
     """A channel to one node, without gRPC."""
-
-    broker: Any = broker_pb2_grpc.BrokerStub(_METHODS)
-    access: Any = access_pb2_grpc.AccessStub(_METHODS)
-    admin: Any = admin_pb2_grpc.AdminStub(_METHODS)
-    backup: Any = backup_pb2_grpc.BackupStub(_METHODS)
-    cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)
-    exchanges: Any = exchanges_pb2_grpc.ExchangesStub(_METHODS)
-    groups: Any = groups_pb2_grpc.GroupsStub(_METHODS)
-    mirrors: Any = mirrors_pb2_grpc.MirrorsStub(_METHODS)
-    queue: Any = queue_pb2_grpc.QueueStub(_METHODS)
-    transactions: Any = transactions_pb2_grpc.TransactionsStub(_METHODS)
 
     def __init__(self, network: Network, process: Process, node: NodeId, *, receive_streams: bool = False) -> None:
         """Create a channel. With `receive_streams`, Receive calls go through ``ReceiveStreams``, as in production."""
@@ -83,32 +42,32 @@ class SimChannel(NodeChannel):
         process = self._network.find(self._node)
         return 0 if process is None else process.info.boot
 
-    async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+    async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
         """Send a request over the simulated network, and return the response. Latency does not depend on its size."""
-        if self._receives is not None and method is self.queue.Receive:
+        if self._receives is not None and method is rpc_methods.RECEIVE:
             with self._avoiding_failed_node():
                 return await self._receives(request, timeout=timeout_ms / 1000, metadata=None)
         return await self._unary(method, request, timeout_ms)
 
     async def _unary_receive(self, request: Any, *, timeout: float, metadata: None) -> Any:
-        return await self._unary(self.queue.Receive, request, round(timeout * 1000))
+        return await self._unary(rpc_methods.RECEIVE, request, round(timeout * 1000))
 
     def _open_work_stream(self, *, metadata: None) -> SimWorkStream:
         return SimWorkStream(self._network, self._process, self._node)
 
-    async def _unary(self, method: Any, request: Any, timeout_ms: int) -> Any:
+    async def _unary(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
-            return await target.serve_client(method.name, data, timeout_ms)
+            return await target.serve_client(method.path, data, timeout_ms)
 
-        return method.read(await self._exchange(serve, timeout_ms))
+        return method.response.FromString(await self._exchange(serve, timeout_ms))
 
     async def produce(self, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
         """Send a produce request over the simulated network. Each is a separate call, so it may overtake an earlier
         one.
         """
-        return await self.call(self.broker.Produce, request, timeout_ms=timeout_ms)
+        return await self.call(rpc_methods.PRODUCE, request, timeout_ms=timeout_ms)
 
     def submit(self, request: Any, timeout_ms: int, done: Done) -> Abandon:
         """Start a produce request, and pass its response or error to `done`. Return a function that cancels the
@@ -134,7 +93,7 @@ class SimChannel(NodeChannel):
         task = self._process.loop.create_task(send())
         return abandon
 
-    async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
+    async def read(self, method: StreamMethod[Any, Any], request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
         """Call a server-streaming method over the simulated network, and yield its responses.
 
         Streams that are opened together start at different times, so they see different states of the cluster. The
@@ -144,12 +103,12 @@ class SimChannel(NodeChannel):
         answers: list[bytes] = []
 
         async def serve(target: NodeProcess) -> bytes:
-            answers.extend(await target.serve_client_stream(method.name, request.SerializeToString()))
+            answers.extend(await target.serve_client_stream(method.path, request.SerializeToString()))
             return b""
 
         await self._exchange(serve, timeout_ms)
         for answer in answers:
-            yield method.read(answer)
+            yield method.response.FromString(answer)
 
     async def _exchange(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
         with self._avoiding_failed_node():

@@ -460,7 +460,7 @@ class NodeProcess(Process):
     async def serve_bidirectional_stream(self, method: str, requests: AsyncIterator[bytes], send: Send) -> None:
         """Serve a client's stream until it ends, and pass each response to `send`. Raises RaftmqError."""
         calls = self._client_calls()
-        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", method)
+        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", calls.streams[method].method)
         await calls.serve_stream(method, requests, send, allowance, ANONYMOUS)
 
     def _client_calls(self) -> CallDispatcher:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.testing.sim.world.network import Network
@@ -16,7 +16,6 @@ from raftmq.testing.sim.world.node import NodeProcess
 from raftmq.testing.sim.world.process import Process
 from raftmq.v1 import queue_pb2
 
-METHOD = "/raftmq.v1.Queue/Work"
 TIMEOUT_S = 3_600.0
 """A stream has no deadline. This timeout is longer than any run, so the client must enforce its own."""
 
@@ -100,7 +99,7 @@ class _Handler:
 
     async def _run(self) -> None:
         try:
-            await self.process.serve_bidirectional_stream(METHOD, self, self._results.put)
+            await self.process.serve_bidirectional_stream(rpc_methods.WORK.path, self, self._results.put)
         except RaftmqError as error:
             self._results.put_nowait(error)
         except Exception as bug:  # noqa: BLE001  an unhandled error in a stream's handler fails the run
