@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
-from typing import Literal
+from typing import Literal, TypedDict
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, setting
@@ -186,6 +186,12 @@ class TopicSettings(_WithDepth):
     def deletes(self) -> bool:
         """Whether records are removed by age and size. Otherwise the latest value per key is kept forever."""
         return self.cleanup_policy != "compact"
+
+
+class MoreTopicSettings(TypedDict, total=False):
+    """The fields of `TopicSettings` that ``create_topic`` and ``alter_topic`` take through ``**settings`` instead of
+    named parameters, for type checkers. New settings go here.
+    """
 
 
 @dataclass(frozen=True)
@@ -392,6 +398,50 @@ class QueueSettings(_WithDepth):
         """
         is_limited = bool(self.max_depth_records or self.max_depth_bytes)
         return is_limited and not self.depth_counts_leased and self.overflow == "drop_oldest"
+
+
+class QueueChanges(TypedDict, total=False):
+    """The fields of `QueueSettings` as keyword arguments of ``alter_group``, for type checkers."""
+
+    start: Literal["earliest", "latest"]
+    ordered_by_key: bool
+    lease_ms: int
+    attempts_max: int
+    backoff_first_ms: int
+    backoff_factor_percent: int
+    backoff_max_ms: int
+    backoff_jitter_percent: int
+    at_end: Literal["park", "drop"]
+    drain_per_s: int
+    fair_by: str
+    retention: Literal["log", "delete_on_ack", "all_groups"]
+    processed_keys_max: int
+    breaker_failures: int
+    breaker_pause_ms: int
+    paused: bool
+    expiry_is_failure: bool
+    redrives_max: int
+    dead_letter_topic: str
+    dead_letter_remove: bool
+    max_depth_records: int
+    max_depth_bytes: int
+    max_depth_age_ms: int
+    overflow: OverflowPolicy
+    sample_one_in: int
+    depth_counts_leased: bool
+    at_overflow: Literal["drop", "park"]
+    message_ttl_ms: int
+    at_expiry: Literal["drop", "park"]
+    deliveries_max: int
+    dead_letter_exchange: str
+    dead_letter_routing_key: str
+    priority_turns: int
+    single_active_worker: bool
+    late_acks: bool
+    delay_ms: int
+    depth_values_only: bool
+    early_key_retries: bool
+    dead_letter_on_receive: bool
 
 
 TOPIC_SETTINGS = Schema(TopicSettings)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypedDict, Unpack
+from typing import Any, Unpack
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import checked, to_duration, unknown_option
@@ -18,7 +18,7 @@ from raftmq.client.virtual_hosts import VirtualHostAdmin
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.settings_schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
-from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
+from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, MoreTopicSettings, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
 PAGE = 1_000
@@ -35,28 +35,27 @@ _OPTION_SYNONYMS = {
 """Maps the option names of other clients and of the command line to this client's names."""
 
 
-class NoSettings(TypedDict):
-    """An empty ``TypedDict`` for ``**kwargs``, which makes type checkers reject unknown or misspelled topic
-    settings.
+def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict[str, Value]:
+    """Return the topic settings among the arguments of `method`, without those that are None.
+
+    Raises InvalidArgument for a keyword argument that is neither a parameter nor a setting.
     """
+    names, arguments = [setting.name for setting in TOPIC_SETTINGS], {**parameters, **parameters["settings"]}
+    for name in parameters["settings"]:
+        if name not in names:
+            known = dict.fromkeys(
+                known for known in (*inspect.signature(method).parameters, *names) if known != "settings"
+            )
+            raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
+    return {name: arguments[name] for name in names if arguments.get(name) is not None}
 
 
-def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
-    """Reject keyword arguments that are not parameters of `method`, by raising InvalidArgument."""
-    for name in settings:
-        known = [known for known in inspect.signature(method).parameters if known != "settings"]
-        raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
-
-
-def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
-    """Return only the settings in `parameters` that differ from the defaults, since older nodes may not know them
-    all.
-    """
-    given = {setting: parameters[setting.name] for setting in TOPIC_SETTINGS}
+def _chosen(given: Mapping[str, Value]) -> dict[str, Value]:
+    """Return only the settings that differ from the defaults, since older nodes may not know them all."""
     return {
-        setting.name: value
-        for setting, value in given.items()
-        if value not in (None, setting.default) and (value or not setting.zero_is_default)
+        name: value
+        for name, value in given.items()
+        if value != TOPIC_SETTINGS[name].default and (value or not TOPIC_SETTINGS[name].zero_is_default)
     }
 
 
@@ -125,7 +124,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         exist_ok: bool = False,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
-        **settings: Unpack[NoSettings],
+        **settings: Unpack[MoreTopicSettings],
     ) -> TopicDescription:
         """Create a topic, and wait until every partition has a leader.
 
@@ -139,9 +138,8 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises InvalidArgument, naming the field, and Unavailable or DeadlineExceeded, with the outcome.
         """
-        parameters = locals()  # with every setting under its name
-        _refuse(settings, self.create_topic)
-        chosen = _chosen(parameters) | ({} if retention_ms is None else {"retention_ms": retention_ms})
+        given = _given(locals(), self.create_topic)
+        chosen = _chosen(given) | ({} if retention_ms is None else {"retention_ms": retention_ms})
         topic = NewTopic(name, partitions, replication_factor, chosen, queue_groups or {})
         request = _creation(topic, validate_only, timeout_ms)
         try:
@@ -227,7 +225,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         expected_version: int = 0,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
-        **settings: Unpack[NoSettings],
+        **settings: Unpack[MoreTopicSettings],
     ) -> TopicDescription:
         """Change a topic's settings or add partitions, and return the updated topic.
 
@@ -248,8 +246,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises UnknownTopic, InvalidArgument naming the field, UnexpectedVersion, and the errors of `create_topic`.
         """
-        parameters = locals()  # with every setting under its name
-        _refuse(settings, self.alter_topic)
+        changes = _given(locals(), self.alter_topic)
         request = checked(admin_pb2.AlterTopicRequest)(
             name=name,
             partitions=partitions,
@@ -257,8 +254,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             expected_version=expected_version,
             validate_only=validate_only,
         )
-        changes = {setting.name: parameters[setting.name] for setting in TOPIC_SETTINGS}
-        TOPIC_SETTINGS.write({name: value for name, value in changes.items() if value is not None}, request)
+        TOPIC_SETTINGS.write(changes, request)
         response = await self._write(rpc_methods.ALTER_TOPIC, request, timeout_ms)
         if not validate_only:
             await self._router.refresh_quietly()

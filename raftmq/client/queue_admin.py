@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, Unpack
 
 from raftmq.client._net.protobuf_conversion import checked, in_range, to_duration, to_timestamp, unknown_option
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
@@ -16,57 +16,14 @@ from raftmq.client.retry import may_retry_read, may_retry_receive
 from raftmq.client.temporary_queues import TemporaryQueues
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, RaftmqError, UnexpectedVersion, UnknownQueueGroup
-from raftmq.settings import QUEUE_GROUP_SETTINGS, OverflowPolicy
+from raftmq.settings import QUEUE_GROUP_SETTINGS
+from raftmq.settings import QueueChanges as QueueChanges
 from raftmq.settings import QueueSettings as QueueSettings
 from raftmq.v1 import queue_pb2
 
 State = Literal["ready", "leased", "delayed", "parked"]
 RECEIVE_MARGIN_MS = 10_000
 """How much longer than the long poll itself a node may take to respond."""
-
-
-class QueueChanges(TypedDict, total=False):
-    """The settings that `Queues.alter_group` can change. See `QueueSettings`."""
-
-    start: Literal["earliest", "latest"]
-    ordered_by_key: bool
-    lease_ms: int
-    attempts_max: int
-    backoff_first_ms: int
-    backoff_factor_percent: int
-    backoff_max_ms: int
-    backoff_jitter_percent: int
-    at_end: Literal["park", "drop"]
-    drain_per_s: int
-    fair_by: str
-    retention: Literal["log", "delete_on_ack", "all_groups"]
-    processed_keys_max: int
-    breaker_failures: int
-    breaker_pause_ms: int
-    paused: bool
-    expiry_is_failure: bool
-    redrives_max: int
-    dead_letter_topic: str
-    dead_letter_remove: bool
-    max_depth_records: int
-    max_depth_bytes: int
-    max_depth_age_ms: int
-    overflow: OverflowPolicy
-    sample_one_in: int
-    depth_counts_leased: bool
-    at_overflow: Literal["drop", "park"]
-    message_ttl_ms: int
-    at_expiry: Literal["drop", "park"]
-    deliveries_max: int
-    dead_letter_exchange: str
-    dead_letter_routing_key: str
-    priority_turns: int
-    single_active_worker: bool
-    late_acks: bool
-    delay_ms: int
-    depth_values_only: bool
-    early_key_retries: bool
-    dead_letter_on_receive: bool
 
 
 @dataclass(frozen=True, slots=True)

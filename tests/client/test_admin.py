@@ -15,7 +15,7 @@ from raftmq.client import Client, NewRecord, NewTopic
 from raftmq.client.admin import Admin
 from raftmq.client.queue_admin import QueueChanges
 from raftmq.errors import Outcome
-from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, MoreTopicSettings
 from tests.client.fake_broker import FakeCluster, Fault
 
 
@@ -60,10 +60,10 @@ async def test_a_setting_that_there_is_not_is_named(client: Client, given: dict[
         assert caught.value.field == next(iter(given))
 
 
-def test_every_setting_has_a_parameter_of_its_own() -> None:
+def test_every_setting_has_a_typed_keyword_argument() -> None:
     settings = {setting.name for setting in TOPIC_SETTINGS}
     for change in (Admin.create_topic, Admin.alter_topic):
-        assert settings <= inspect.signature(change).parameters.keys()
+        assert settings - inspect.signature(change).parameters.keys() == MoreTopicSettings.__annotations__.keys()
     assert QueueChanges.__annotations__.keys() == {setting.name for setting in QUEUE_GROUP_SETTINGS}
 
 
