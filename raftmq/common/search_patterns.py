@@ -4,7 +4,7 @@ A pattern is compiled into a deterministic automaton, so a search costs one tabl
 the pattern is. A pattern whose compilation would exceed `STEPS_MAX` is rejected. Users' patterns therefore cannot stall
 a node.
 
-The syntax is that of ``name_patterns``, plus lookahead, lookbehind and a leading ``(?i)``. RE2 would not do: it has no
+The syntax is that of ``regex_parser``, plus lookahead, lookbehind and a leading ``(?i)``. RE2 would not do: it has no
 lookahead, and ``^(?!amq\\.)`` is the most common policy pattern. Like RabbitMQ, patterns match the bytes of UTF-8.
 """
 

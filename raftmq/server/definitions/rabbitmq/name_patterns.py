@@ -10,18 +10,17 @@ import re
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import product
+from itertools import chain, product
+from math import prod
 
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.regex_parser import RegexParser
 
 ALTERNATIVES_MAX = 1_000
 _START, _END, _ANY, _REST, _SOME = "<^>", "<$>", "<.>", "<.*>", "<.+>"
-_SPECIAL = {"^": _START, "$": _END, ".": _ANY, ".*": _REST, ".+": _SOME}
-_TOKEN = re.compile(r"\\[^a-zA-Z0-9]|\.[*+]|\(\?:|.", re.DOTALL)
-_UNSUPPORTED = frozenset("\\[]{}*+?")
 
 _Sequence = tuple[str, ...]
-"""One alternative of an expression. Each element is a literal character or a value of `_SPECIAL`."""
+"""One alternative of an expression. Each element is a literal character or a marker such as `_ANY`."""
 
 
 @frozen
@@ -57,12 +56,9 @@ def matcher(pattern: str) -> Callable[[str], bool]:
 
 def expand(pattern: str) -> NameSet:
     """Return the names and prefixes that `pattern` matches. As in RabbitMQ, an empty pattern matches nothing."""
-    tokens = _TOKEN.findall(pattern or "^$")[::-1]
     try:
-        sequences = _alternatives(tokens)
-    except (ValueError, RecursionError):
-        return NameSet(is_complete=False)
-    if tokens:  # A closing parenthesis has no opening one.
+        sequences = _Expander(pattern or "^$", frozenset([_ANY])).parse()
+    except ValueError:
         return NameSet(is_complete=False)
     parts = [_names_of(sequence) for sequence in sequences]
     prefixes = frozenset[str]().union(*(part.prefixes for part in parts))
@@ -72,41 +68,54 @@ def expand(pattern: str) -> NameSet:
     return NameSet(names, prefixes, all(part.is_complete for part in parts))
 
 
-def _alternatives(tokens: list[str]) -> list[_Sequence]:
-    """Parse regular expression tokens up to a closing parenthesis, and expand them: ``a(b|c)`` gives ``ab`` and ``ac``.
+class _Expander(RegexParser[list[_Sequence]]):
+    """Lists the alternatives of an expression: ``a(b|c)`` gives ``ab`` and ``ac``.
 
-    `tokens` is in reverse order, and is consumed. Raises ValueError if the pattern cannot be expanded.
+    Its alphabet is the one marker `_ANY`. It raises ValueError for syntax that names and prefixes cannot express.
     """
-    found: list[_Sequence] = []
-    current: list[_Sequence] = [()]
-    while tokens and tokens[-1] != ")":
-        if tokens[-1] == "|":
-            tokens.pop()
-            found, current = found + current, [()]
-            continue
-        choices = _atom(tokens)
-        if len(found) + len(current) * len(choices) > ALTERNATIVES_MAX:
-            raise ValueError("the pattern has too many alternatives")
-        current = [before + choice for before, choice in product(current, choices)]
-    return found + current
+
+    def _single(self) -> list[_Sequence]:
+        if self._peek() in "[]}":
+            raise ValueError("classes and stray brackets are not expanded")
+        return super()._single()
+
+    def _chars(self, char: str) -> frozenset[str]:
+        if char == "\\" and (char := self._take()).isascii() and char.isalnum():
+            raise ValueError("escape sequences such as '\\d' are not expanded")
+        return frozenset(char)
+
+    def _repeated(self, part: list[_Sequence]) -> list[_Sequence]:
+        start, last = self._at, self._text[self._at - 1]
+        repeated = super()._repeated(part)
+        quantifier, is_group = self._text[start : self._at], last == ")"
+        is_wildcard = quantifier in ("*", "+") and part == [(_ANY,)] and not is_group
+        # After a non-ASCII character, a question mark applies to its last byte.
+        is_optional = quantifier == "?" and last.isascii() and (is_group or part[0][0] not in (_START, _END))
+        if quantifier and not is_wildcard and not is_optional:
+            raise ValueError("only '.*', '.+' and optional parts are expanded")
+        return repeated
+
+    def _one_of(self, chars: frozenset[str]) -> list[_Sequence]:
+        return [(char,) for char in chars]
+
+    def _anchor(self, char: str) -> list[_Sequence]:
+        return [(_START if char == "^" else _END,)]
+
+    def _in_order(self, parts: list[list[_Sequence]]) -> list[_Sequence]:
+        _check_count(prod(map(len, parts)))
+        return [tuple(chain(*choices)) for choices in product(*parts)]
+
+    def _either(self, options: list[list[_Sequence]]) -> list[_Sequence]:
+        _check_count(sum(map(len, options)))
+        return list(chain(*options))
+
+    def _repetition(self, part: list[_Sequence], low: int, high: int | None) -> list[_Sequence]:
+        return [*part, ()] if high == 1 else [(_SOME if low else _REST,)]
 
 
-def _atom(tokens: list[str]) -> list[_Sequence]:
-    token = tokens.pop()
-    if token in ("(", "(?:"):
-        choices = _alternatives(tokens)
-        if not tokens:
-            raise ValueError("the regular expression is missing a ')'")
-        tokens.pop()
-    elif token in _UNSUPPORTED:
-        raise ValueError(f"the regular expression syntax {token} is not supported")
-    else:
-        choices = [(_SPECIAL.get(token, token[-1]),)]
-    # After ".*" a question mark makes the match lazy, and after a non-ASCII character it applies to its last byte.
-    if tokens[-1:] == ["?"] and token.isascii() and token not in ("^", "$", ".*", ".+"):
-        tokens.pop()
-        choices.append(())
-    return choices
+def _check_count(alternatives: int) -> None:
+    if alternatives > ALTERNATIVES_MAX:
+        raise ValueError("the pattern has too many alternatives")
 
 
 def _names_of(sequence: _Sequence) -> NameSet:

@@ -1,0 +1,164 @@
+"""Parses the regular expression syntax that RE2 and Kafka clients agree on: characters, classes, groups, alternatives,
+repetitions and anchors.
+"""
+
+from __future__ import annotations
+
+import string
+from abc import ABC, abstractmethod
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+DEPTH_MAX = 50
+"""The maximum nesting depth of groups."""
+REPEAT_MAX = 250
+"""The largest repetition count, which covers the longest topic name."""
+_CLASSES = {
+    "d": frozenset(string.digits),
+    "w": frozenset(string.ascii_letters + string.digits + "_"),
+    "s": frozenset(string.whitespace),
+}
+
+
+class RegexParser(ABC, Generic[T]):
+    """A recursive descent parser. A subclass decides what it builds, such as an automaton, from each construct.
+
+    `characters` is the alphabet, from which ".", ranges and negated classes take their characters.
+    """
+
+    def __init__(self, text: str, characters: frozenset[str]) -> None:
+        self._text, self._at = text, 0
+        self._every = characters
+        self._depth = 0
+
+    def parse(self) -> T:
+        """Parse the whole text. An unsupported expression raises ValueError, whose text is meant for users."""
+        expression = self._alternatives()
+        if self._at < len(self._text):
+            raise ValueError("the pattern has an unmatched ')'")
+        return expression
+
+    @abstractmethod
+    def _one_of(self, chars: frozenset[str]) -> T: ...
+
+    @abstractmethod
+    def _anchor(self, char: str) -> T: ...
+
+    @abstractmethod
+    def _in_order(self, parts: list[T]) -> T: ...
+
+    @abstractmethod
+    def _either(self, options: list[T]) -> T: ...
+
+    @abstractmethod
+    def _repetition(self, part: T, low: int, high: int | None) -> T: ...
+
+    def _peek(self) -> str:
+        return self._text[self._at : self._at + 1]
+
+    def _take(self) -> str:
+        if self._at >= len(self._text):
+            raise ValueError("the pattern ends unexpectedly: check for a missing ')' or ']', or a trailing backslash")
+        self._at += 1
+        return self._text[self._at - 1]
+
+    def _alternatives(self) -> T:
+        options = [self._sequence()]
+        while self._peek() == "|":
+            self._at += 1
+            options.append(self._sequence())
+        return options[0] if len(options) == 1 else self._either(options)
+
+    def _sequence(self) -> T:
+        parts: list[T] = []
+        while self._peek() not in ("", "|", ")"):
+            parts.append(self._repeated(self._single()))
+        return self._in_order(parts)
+
+    def _single(self) -> T:
+        char = self._take()
+        if char == "(":
+            return self._extension() if self._peek() == "?" else self._group()
+        if char in "^$":
+            return self._anchor(char)
+        if char in "*+?{":
+            raise ValueError(f"the quantifier {char!r} has nothing to repeat")
+        chars = self._every if char == "." else self._class() if char == "[" else self._equivalents(self._chars(char))
+        return self._one_of(chars)
+
+    def _extension(self) -> T:
+        """Parse a regular expression group that begins with "(?"."""
+        if not self._text.startswith("?:", self._at):
+            raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
+        self._at += 2
+        return self._group()
+
+    def _group(self) -> T:
+        self._depth += 1
+        if self._depth > DEPTH_MAX:
+            raise ValueError(f"the pattern nests groups more than {DEPTH_MAX} levels deep")
+        inner = self._alternatives()
+        self._depth -= 1
+        if self._take() != ")":
+            raise ValueError("the pattern is missing a ')'")
+        return inner
+
+    def _equivalents(self, chars: frozenset[str]) -> frozenset[str]:
+        """Return the characters that the pattern characters `chars` match. By default, each matches only itself."""
+        return chars
+
+    def _chars(self, char: str) -> frozenset[str]:
+        """Parse one character or escape, inside or outside of brackets, and return the characters that it matches."""
+        if char != "\\":
+            return frozenset(char)
+        escaped = self._take()
+        if escaped.lower() in _CLASSES:
+            found = _CLASSES[escaped.lower()]
+            return found if escaped.islower() else self._every - found
+        if escaped.isalnum():
+            raise ValueError(f"the escape sequence '\\{escaped}' is not supported")
+        return frozenset(escaped)
+
+    def _class(self) -> frozenset[str]:
+        is_negated = self._peek() == "^"
+        self._at += is_negated
+        found: set[str] = set()
+        is_first = True
+        while is_first or self._peek() != "]":
+            is_first = False
+            low = self._chars(self._take())
+            if self._peek() == "-" and self._text[self._at + 1 : self._at + 2] not in ("", "]"):
+                self._at += 1
+                high = self._chars(self._take())
+                if len(low) != 1 or len(high) != 1 or min(low) > min(high):
+                    raise ValueError(
+                        "a character range must be two single characters in ascending order, such as [a-z]"
+                    )
+                found |= {char for char in self._every if min(low) <= char <= min(high)}
+            else:
+                found |= low
+        self._at += 1
+        listed = self._equivalents(frozenset(found))
+        return self._every - listed if is_negated else listed
+
+    def _repeated(self, part: T) -> T:
+        while (char := self._peek()) and char in "*+?{":
+            self._at += 1
+            low, high = {"*": (0, None), "+": (1, None), "?": (0, 1)}.get(char) or self._bounds()
+            if self._peek() == "?":  # a lazy quantifier matches the same names
+                self._at += 1
+            part = self._repetition(part, low, high)
+        return part
+
+    def _bounds(self) -> tuple[int, int | None]:
+        text, closed, _ = self._text[self._at :].partition("}")
+        first, comma, last = text.partition(",")
+        if not closed or not first.isdecimal() or (last and not last.isdecimal()):
+            raise ValueError("a repetition must have the form {2}, {2,} or {2,5}")
+        self._at += len(text) + 1
+        low, high = int(first), int(last) if last else None if comma else int(first)
+        if low > REPEAT_MAX or (high is not None and not low <= high <= REPEAT_MAX):
+            raise ValueError(
+                f"a repetition count must be at most {REPEAT_MAX}, and the minimum must not exceed the maximum"
+            )
+        return low, high
