@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any
 
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
@@ -98,7 +97,7 @@ class RuleAdmin(ClientPart):
 
         Raises InvalidArgument, naming the field, and PreconditionFailed if there are too many rules.
         """
-        return await self._change(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest, rules, timeout_ms)
+        return await self._change(rpc_methods.ADD_RULES, rules, timeout_ms)
 
     async def remove_rules(
         self, rules: Iterable[AccessRule], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -107,15 +106,13 @@ class RuleAdmin(ClientPart):
 
         Returns what remains of those rules. Long polls and streams that are no longer allowed are ended.
         """
-        return await self._change(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest, rules, timeout_ms)
+        return await self._change(rpc_methods.REMOVE_RULES, rules, timeout_ms)
 
-    async def _change(
-        self, method: AnyMethod, make: Callable[..., Any], rules: Iterable[AccessRule], timeout_ms: int
-    ) -> tuple[AccessRule, ...]:
+    async def _change(self, method: AnyMethod, rules: Iterable[AccessRule], timeout_ms: int) -> tuple[AccessRule, ...]:
         wanted = [rule_to_proto(to_rule(rule)) for rule in rules]
         found: list[AccessRule] = []
         for start in range(0, len(wanted) or 1, REQUEST_MAX):
-            request = make(rules=wanted[start : start + REQUEST_MAX])
+            request = method.request(rules=wanted[start : start + REQUEST_MAX])
             found += _from_proto((await self._write(method, request, timeout_ms)).rules)
         return tuple(found)
 

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, cast, get_args
+from typing import Literal, TypeVar, cast, get_args
 
 from raftmq.client._net.protobuf_conversion import checked
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Request
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.common import rpc_methods
-from raftmq.common.rpc import AnyMethod
+from raftmq.common.rpc import Method
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.v1 import exchanges_pb2, types_pb2
 
 ExchangeKindName = Literal["direct", "fanout", "topic", "headers"]
 HeaderMatchName = Literal["all", "any"]
+_Changed = TypeVar(
+    "_Changed",
+    exchanges_pb2.DeclareExchangeResponse,
+    exchanges_pb2.DeleteExchangeResponse,
+    exchanges_pb2.BindResponse,
+    exchanges_pb2.UnbindResponse,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +241,7 @@ class Exchanges(ClientPart):
         )
         return RouteDescription(tuple(response.topics), tuple(steps))
 
-    async def _change(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
+    async def _change(self, method: Method[Request, _Changed], request: Request, timeout_ms: int) -> _Changed:
         response = await self._write(method, request, timeout_ms)
         self.version = max(self.version, response.metadata_version)
         return response

@@ -1,12 +1,15 @@
 """The table of peer methods: the internal calls that nodes make to each other through ``Peer.Forward``.
 
-Each part of a node lists its own methods in an attribute ``peer_methods``, and ``wiring.NodeCore`` joins these
-tables. The names of the methods are on the wire, so a released name never changes.
+Each part of a node declares its methods as `PeerMethod`, and lists their handlers in an attribute ``peer_methods``.
+``wiring.NodeCore`` joins these tables. The names of the methods are on the wire, so a released name never
+changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Generic, Protocol, Self, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -14,9 +17,41 @@ from raftmq.errors import InvalidArgument, Unimplemented
 
 PeerHandler = Callable[[bytes, int], Awaitable[bytes]]
 """A handler takes the serialized request and the caller's timeout in milliseconds, and returns the response."""
+Send = Callable[[str, bytes, int], Awaitable[bytes]]
+"""Delivers a serialized call to one node: ``partial(forward, node)``, or `PeerMethods.call` for this node."""
 
 NAME_SHOWN = 100
 """An error repeats at most this many characters of an unknown method's name."""
+
+
+class Payload(Protocol):
+    """A protobuf message, or another value that is serialized by methods of the same names."""
+
+    def SerializeToString(self) -> bytes: ...
+    @classmethod
+    def FromString(cls, data: bytes, /) -> Self: ...
+
+
+RequestT = TypeVar("RequestT", bound=Payload)
+ResponseT = TypeVar("ResponseT", bound=Payload)
+
+
+@dataclass(frozen=True)
+class PeerMethod(Generic[RequestT, ResponseT]):
+    name: str
+    request: type[RequestT]
+    response: type[ResponseT]
+
+    async def call(self, send: Send, request: RequestT, timeout_ms: int) -> ResponseT:
+        return self.response.FromString(await send(self.name, request.SerializeToString(), timeout_ms))
+
+    def handled_by(self, handler: Callable[[RequestT, int], Awaitable[ResponseT]]) -> PeerMethods:
+        """Return a table with this one method. `handler` takes the request and the caller's timeout in milliseconds."""
+
+        async def handle(data: bytes, timeout_ms: int) -> bytes:
+            return (await handler(self.request.FromString(data), timeout_ms)).SerializeToString()
+
+        return PeerMethods({self.name: handle})
 
 
 class PeerMethods:

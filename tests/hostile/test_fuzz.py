@@ -33,7 +33,7 @@ STREAM_S = 0.1
 """A stream stays open as long as its client likes: so long here."""
 TRIES = 3
 """The number of attempts. Background activity changes the state only occasionally, and not in every attempt."""
-OF_NODES = (REGISTER_NODE, ALLOCATE_PRODUCER_IDS)
+OF_NODES = (REGISTER_NODE.name, ALLOCATE_PRODUCER_IDS.name)
 FORWARD, SEND = "/raftmq.internal.v1.Peer/Forward", "/raftmq.internal.v1.Peer/Send"
 
 _answers: set[tuple[str, str, str]] = set()

@@ -1,10 +1,12 @@
 """The table that routes the calls of other nodes to their handlers."""
 
 import pytest
+from google.protobuf.wrappers_pb2 import StringValue, UInt64Value
 
 from raftmq.errors import InvalidArgument, Unimplemented
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.controller.controller import IMAGE_VERSION
+from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
 
 
 async def echo(request: bytes, timeout_ms: int) -> bytes:
@@ -35,3 +37,21 @@ async def test_an_unknown_method_is_unimplemented() -> None:
 async def test_a_malformed_request_is_an_invalid_argument() -> None:
     with pytest.raises(InvalidArgument, match="parse"):
         await PeerMethods({"parse": parse}).call("parse", b"\xff", 7)
+
+
+async def test_a_declared_method_is_called_and_served_with_its_own_types() -> None:
+    method = PeerMethod("length", StringValue, UInt64Value)
+
+    async def length(request: StringValue, timeout_ms: int) -> UInt64Value:
+        return UInt64Value(value=len(request.value) + timeout_ms)
+
+    table = method.handled_by(length)
+    assert await method.call(table.call, StringValue(value="abc"), 7) == UInt64Value(value=10)
+    with pytest.raises(InvalidArgument):
+        await table.call("length", b"\xff", 7)
+
+
+def test_the_metadata_version_keeps_its_released_format() -> None:
+    data = b"\0\0\0\0\0\0\1\2"
+    assert IMAGE_VERSION.response.FromString(data) == 258
+    assert IMAGE_VERSION.response(258).SerializeToString() == data

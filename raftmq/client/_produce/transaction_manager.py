@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.client._instrumentation import traced
-from raftmq.client._net.router import Router
+from raftmq.client._net.router import Request, Router
 from raftmq.client._produce.accumulator import Identity, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.retry import with_outcome
@@ -259,7 +259,7 @@ class TransactionManager:
         self._become(await self._call(rpc_methods.END_TRANSACTION, request, within_ms))
         self._is_doubtful = False
 
-    async def _call(self, method: Method[Any, Answer], request: Any, within_ms: int) -> Answer:
+    async def _call(self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
         """Send a request to the coordinator, with retries. All of its requests are idempotent."""
         try:
             return await self._calls.call(method, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)

@@ -15,8 +15,10 @@ import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial, reduce
+from typing import Self
 
 import structlog
+from google.protobuf.empty_pb2 import Empty
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
@@ -47,28 +49,41 @@ from raftmq.node.controller.proposal_batching import Decide, Decisions, too_late
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.io_interfaces import Forward
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
 
-REGISTER_NODE = "raftmq.controller/RegisterNode"
-REGISTER_PROCESS = "raftmq.controller/RegisterProcess"
+REGISTER_NODE = PeerMethod("raftmq.controller/RegisterNode", storage_pb2.NodeRegistered, Empty)
+REGISTER_PROCESS = PeerMethod("raftmq.controller/RegisterProcess", storage_pb2.NodeRegistered, Empty)
 """Registers an additional process. An older controller must reject the call: with `REGISTER_NODE` it would ignore the
 parent, and could then place two replicas of a partition on one host."""
 CREATE_INTERNAL_TOPIC = {
-    TopicKind.CONSUMER_GROUPS: "raftmq.controller/CreateGroupsTopic",
-    TopicKind.TRANSACTIONS: "raftmq.controller/CreateTransactionsTopic",
+    TopicKind.CONSUMER_GROUPS: PeerMethod("raftmq.controller/CreateGroupsTopic", Empty, Empty),
+    TopicKind.TRANSACTIONS: PeerMethod("raftmq.controller/CreateTransactionsTopic", Empty, Empty),
 }
-IMAGE_VERSION = "raftmq.controller/ImageVersion"
-ENSURE_SECRET = "raftmq.controller/EnsureSecret"  # noqa: S105  the name of a method
+ENSURE_SECRET = PeerMethod("raftmq.controller/EnsureSecret", Empty, Empty)
 ANSWERED_BY = 0.9
 """``create_topic`` responds at the latest after this fraction of its caller's timeout."""
 PROCESSES_AWAITED_MS = 10_000
 ELECTION_ROUNDS = 3
 """The number of election timeouts after which a partition without a leader counts as unavailable."""
+
+
+class _Version(int):
+    """A metadata version, which is sent as eight big-endian bytes."""
+
+    def SerializeToString(self) -> bytes:
+        return self.to_bytes(8, "big")
+
+    @classmethod
+    def FromString(cls, data: bytes) -> Self:
+        return cls.from_bytes(data, "big")
+
+
+IMAGE_VERSION = PeerMethod("raftmq.controller/ImageVersion", Empty, _Version)
 
 
 class Controller:
@@ -107,16 +122,17 @@ class Controller:
         self.internal_partitions = INTERNAL_PARTITIONS
         self._decisions = Decisions(local_partitions, self._replayed)
         self._changed = asyncio.Event()
-        self.peer_methods = PeerMethods(
-            {
-                REGISTER_NODE: self._handle_register_node,
-                REGISTER_PROCESS: self._handle_register_node,
-                ALLOCATE_PRODUCER_IDS: self.producer_ids.handle,
-                ENSURE_QUEUE_GROUP: self.queue_groups.handle,
-                IMAGE_VERSION: self._handle_image_version,
-                ENSURE_SECRET: self._handle_ensure_secret,
-                **{name: partial(self._handle_internal_topic, kind) for kind, name in CREATE_INTERNAL_TOPIC.items()},
-            }
+        self.peer_methods = PeerMethods.joined(
+            REGISTER_NODE.handled_by(self._handle_register_node),
+            REGISTER_PROCESS.handled_by(self._handle_register_node),
+            ALLOCATE_PRODUCER_IDS.handled_by(self.producer_ids.handle),
+            ENSURE_QUEUE_GROUP.handled_by(self.queue_groups.handle),
+            IMAGE_VERSION.handled_by(self._handle_image_version),
+            ENSURE_SECRET.handled_by(self._handle_ensure_secret),
+            *(
+                one.handled_by(partial(self._handle_internal_topic, kind))
+                for kind, one in CREATE_INTERNAL_TOPIC.items()
+            ),
         )
 
     # -- reads -----------------------------------------------------------------------------------------------------
@@ -379,52 +395,51 @@ class Controller:
 
     # -- peer methods, which the leader handles ----------------------------------------------------------------------
 
-    async def _handle_register_node(self, request: bytes, timeout_ms: int) -> bytes:
-        registration = from_message(NodeRegistered, storage_pb2.NodeRegistered.FromString(request))
+    async def _handle_register_node(self, request: storage_pb2.NodeRegistered, timeout_ms: int) -> Empty:
+        registration = from_message(NodeRegistered, request)
         await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
-        return b""
+        return Empty()
 
-    async def _handle_image_version(self, _request: bytes, _timeout_ms: int) -> bytes:
+    async def _handle_image_version(self, _request: Empty, _timeout_ms: int) -> _Version:
         self._leading()
-        return self.image.version.to_bytes(8, "big")
+        return _Version(self.image.version)
 
-    async def _handle_ensure_secret(self, _request: bytes, timeout_ms: int) -> bytes:
+    async def _handle_ensure_secret(self, _request: Empty, timeout_ms: int) -> Empty:
         secret = secrets.token_bytes(SECRET_BYTES)
         await self.decide(lambda image: set_secret(image, secret), timeout_ms)
-        return b""
+        return Empty()
 
-    async def _handle_internal_topic(self, kind: TopicKind, _request: bytes, timeout_ms: int) -> bytes:
+    async def _handle_internal_topic(self, kind: TopicKind, _request: Empty, timeout_ms: int) -> Empty:
         self._leading()
         replicas, partitions = self._config.replication_factor, self.internal_partitions
         self._expect_nodes(replicas)
         await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
-        return b""
+        return Empty()
 
     # -- requests to the leader --------------------------------------------------------------------------------------
 
-    async def ask_leader(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+    async def ask_leader(
+        self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
+    ) -> ResponseT:
         """Call a peer method on the controller leader, which may be this node. Raises NoLeader if none is known."""
         leader = self.controller()
         if leader is None:
             group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
             voters = () if group is None else group.voters()
             raise no_leader("the controller", (voter.node for voter in voters), self._local_partitions.replicas.silence)
-        if leader[0] == self.node_id:
-            return await self.peer_methods.call(method, request, timeout_ms)
-        return await self._forward(leader[0], method, request, timeout_ms)
+        send = self.peer_methods.call if leader[0] == self.node_id else partial(self._forward, leader[0])
+        return await method.call(send, request, timeout_ms)
 
     async def register(self, request: NodeRegistered, timeout_ms: int) -> None:
         message = storage_pb2.NodeRegistered(**to_fields(request))
-        await self.ask_leader(
-            REGISTER_PROCESS if request.parent else REGISTER_NODE, message.SerializeToString(), timeout_ms
-        )
+        await self.ask_leader(REGISTER_PROCESS if request.parent else REGISTER_NODE, message, timeout_ms)
 
     async def ensure_groups_topic(self, timeout_ms: int) -> None:
-        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)
+        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], Empty(), timeout_ms)
 
     async def ensure_transactions_topic(self, timeout_ms: int) -> None:
         """Create the internal topic for transactions if needed. Raises ClusterTooOld if nodes lack support for it."""
-        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
+        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], Empty(), timeout_ms)
 
     async def catch_up(self, timeout_ms: int) -> bool:
         """Wait until the local metadata has all changes committed before this call, and return True.
@@ -433,7 +448,7 @@ class Controller:
         """
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
-                newest = int.from_bytes(await self.ask_leader(IMAGE_VERSION, b"", timeout_ms), "big")
+                newest = await self.ask_leader(IMAGE_VERSION, Empty(), timeout_ms)
                 while self.image.version < newest:
                     await self.change()
                 return True
@@ -462,13 +477,15 @@ class Controller:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if not self.image.users.secret:
-                    await self.call_with_retries(ENSURE_SECRET, b"", timeout_ms)
+                    await self.call_with_retries(ENSURE_SECRET, Empty(), timeout_ms)
                 while not self.image.users.secret:
                     await self.change()
         except TimeoutError:
             raise too_late() from None
 
-    async def call_with_retries(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+    async def call_with_retries(
+        self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
+    ) -> ResponseT:
         """Call a peer method on the controller leader, and retry during an election, which takes a second or two.
 
         NotEnoughReplicas is raised at once, because missing nodes take longer to come back.

@@ -41,7 +41,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -50,16 +50,18 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
-from raftmq.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import DeadlineExceeded, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.controller.cluster_bootstrap import PAUSE_S, Formation, Identify, ask_all
 from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.partition_reader import complete_future
 
 _log = structlog.get_logger(__name__)
 
-WITNESS_EPOCH = "raftmq.controller/WitnessEpoch"
+WITNESS_EPOCH = PeerMethod(
+    "raftmq.controller/WitnessEpoch", peer_pb2.WitnessEpochRequest, peer_pb2.WitnessEpochResponse
+)
 EPOCHS_KEY = "epochs"
 LOST_HISTORY_KEY = "lost-history"
 RENEW_S = 600.0
@@ -183,7 +185,7 @@ class DiskEpochs:
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_lost = False
         """Whether this disk was restored from an older copy. If so, this node drops the frames of all other nodes."""
-        self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
+        self.peer_methods = WITNESS_EPOCH.handled_by(self.handle)
 
     @cached_property
     def _failed(self) -> asyncio.Future[None]:
@@ -275,11 +277,10 @@ class DiskEpochs:
         )
         timeout_ms = self._timeouts_ms.get(peer.store, ANSWER_WITHIN_MS)
         try:
-            data = await self._forward(peer.node, WITNESS_EPOCH, request.SerializeToString(), timeout_ms)
+            answer = await WITNESS_EPOCH.call(partial(self._forward, peer.node), request, timeout_ms)
         except DeadlineExceeded:
             self._timeouts_ms[peer.store] = min(2 * timeout_ms, ANSWER_WITHIN_MS_MAX)
             raise
-        answer = peer_pb2.WitnessEpochResponse.FromString(data)
         if answer.HasField("unknown"):
             await self._lose(f"node {peer.node} has seen a later state of this disk")
         else:
@@ -304,16 +305,10 @@ class DiskEpochs:
 
     # -- storing peers' epochs ---------------------------------------------------------------------------------------
 
-    async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
+    async def handle(self, message: peer_pb2.WitnessEpochRequest, _timeout_ms: int) -> peer_pb2.WitnessEpochResponse:
         """Store the rollback-detection marker (epoch) that a peer sends for its disk, or reply that the disk was rolled
         back. Raises RaftmqError.
         """
-        try:
-            message = peer_pb2.WitnessEpochRequest.FromString(request)
-        except DecodeError:
-            raise InvalidArgument(
-                "a peer's request to record its disk epoch (a counter that detects disk rollbacks) is malformed"
-            ) from None
         if message.witness_store != self._me.store:
             raise PreconditionFailed(
                 "a peer's request to record its disk epoch (a counter that detects disk rollbacks) is addressed to a "
@@ -325,10 +320,10 @@ class DiskEpochs:
         held = self._row.witnessed.get(disk)
         if held is not None and not _knows(held, confirmed, shown):
             _log.error("a disk was put back from an older copy", peer=message.disk.node)
-            return peer_pb2.WitnessEpochResponse(unknown=to_fields(held)).SerializeToString()
+            return peer_pb2.WitnessEpochResponse(unknown=to_fields(held))
         self._row.witnessed[disk] = shown
         await self._save()
-        return peer_pb2.WitnessEpochResponse().SerializeToString()
+        return peer_pb2.WitnessEpochResponse()
 
     # -- shared helpers ----------------------------------------------------------------------------------------------
 

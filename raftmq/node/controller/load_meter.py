@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 import structlog
+from google.protobuf.empty_pb2 import Empty
 
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.balance import Measurements
@@ -14,12 +16,12 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)
 
-MEASURE_NODE = "raftmq.controller/MeasureNode"
+MEASURE_NODE = PeerMethod("raftmq.controller/MeasureNode", Empty, peer_pb2.MeasureNodeResponse)
 ASK_WITHIN_MS = 2_000
 UPTIME_LEAST_S = 600
 """Traffic is averaged over the uptime of the process, but over at least this long, because a shorter average is
@@ -40,9 +42,9 @@ class LoadMeter:
         self._clock = clock
         self._free_bytes = free_bytes
         self._began = clock.tick()
-        self.peer_methods = PeerMethods({MEASURE_NODE: self.handle})
+        self.peer_methods = MEASURE_NODE.handled_by(self.handle)
 
-    async def handle(self, _request: bytes, _timeout_ms: int) -> bytes:
+    async def handle(self, _request: Empty, _timeout_ms: int) -> peer_pb2.MeasureNodeResponse:
         """Report the free disk space, and the size and traffic of each local replica."""
         traffic, uptime_s = self._local_partitions.traffic, (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
@@ -50,7 +52,7 @@ class LoadMeter:
             moved = sum(flows[group_id].bytes for flows in (traffic.produced, traffic.fetched) if group_id in flows)
             per_s = moved // max(uptime_s, UPTIME_LEAST_S)
             answer.replicas.add(group=group_id, size=replica.stored_bytes, traffic_bytes_per_s=per_s)
-        return answer.SerializeToString()
+        return answer
 
     async def survey(self, image: MetadataImage) -> Measurements:
         """Collect the measurements of all live nodes, except those that do not respond or run too old a release."""
@@ -68,10 +70,9 @@ class LoadMeter:
 
     async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
         if node == self._local_partitions.replicas.me.node:
-            return peer_pb2.MeasureNodeResponse.FromString(await self.handle(b"", ASK_WITHIN_MS))
+            return await self.handle(Empty(), ASK_WITHIN_MS)
         try:
-            answer = await self._forward(node, MEASURE_NODE, b"", ASK_WITHIN_MS)
+            return await MEASURE_NODE.call(partial(self._forward, node), Empty(), ASK_WITHIN_MS)
         except RaftmqError as error:
             _log.info("a node was not measured", node=node, reason=error.reason, detail=error.message)
             return peer_pb2.MeasureNodeResponse()
-        return peer_pb2.MeasureNodeResponse.FromString(answer)

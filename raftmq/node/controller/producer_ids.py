@@ -9,11 +9,14 @@ from raftmq.common.ids import NodeId
 from raftmq.core.metadata import events, nodes
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import storage_pb2
+from raftmq.node.peer_rpc_registry import PeerMethod
 
 if TYPE_CHECKING:
     from raftmq.node.controller.controller import Controller
 
-ALLOCATE_PRODUCER_IDS = "raftmq.controller/AllocateProducerIds"
+ALLOCATE_PRODUCER_IDS = PeerMethod(
+    "raftmq.controller/AllocateProducerIds", storage_pb2.ProducerIdsAllocated, storage_pb2.ProducerIdsAllocated
+)
 
 
 class ProducerIds:
@@ -51,24 +54,25 @@ class ProducerIds:
             if len(block) > len(self._block):
                 self._block = block
 
-    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
+    async def handle(
+        self, request: storage_pb2.ProducerIdsAllocated, timeout_ms: int
+    ) -> storage_pb2.ProducerIdsAllocated:
         """Allocate a block of producer ids to the requesting node. This runs on the controller leader.
 
         Raises NotReady if that node has not registered yet, and the errors of ``Controller.decide`` if the allocation
         cannot be committed.
         """
-        node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)
+        node = NodeId(request.node)
         if node not in self._controller.image.nodes:
             raise NotReady(f"node {node} has not registered yet: try again")
         decided = await self._controller.decide(lambda image: nodes.allocate_producer_ids(image, node), timeout_ms)
         (block,) = decided
         assert isinstance(block, events.ProducerIdsAllocated)
-        return storage_pb2.ProducerIdsAllocated(node=node, first=block.first, count=block.count).SerializeToString()
+        return storage_pb2.ProducerIdsAllocated(node=node, first=block.first, count=block.count)
 
-    def _request(self) -> bytes:
-        return storage_pb2.ProducerIdsAllocated(node=self._controller.node_id).SerializeToString()
+    def _request(self) -> storage_pb2.ProducerIdsAllocated:
+        return storage_pb2.ProducerIdsAllocated(node=self._controller.node_id)
 
 
-def _ids(answer: bytes) -> range:
-    block = storage_pb2.ProducerIdsAllocated.FromString(answer)
+def _ids(block: storage_pb2.ProducerIdsAllocated) -> range:
     return range(block.first, block.first + block.count)

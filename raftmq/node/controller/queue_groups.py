@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from google.protobuf.empty_pb2 import Empty
+
 from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.cross_protocol_queues import resume_redrive_policies
 from raftmq.core.metadata.events import Event
@@ -16,12 +18,13 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
 from raftmq.errors import DeadlineExceeded, Outcome, UnknownQueueGroup
 from raftmq.internal.v1 import storage_pb2
+from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.settings import QueueSettings
 
 if TYPE_CHECKING:
     from raftmq.node.controller.controller import Controller
 
-ENSURE_QUEUE_GROUP = "raftmq.controller/EnsureQueueGroup"
+ENSURE_QUEUE_GROUP = PeerMethod("raftmq.controller/EnsureQueueGroup", storage_pb2.EnsureQueueGroup, Empty)
 
 
 class QueueGroups:
@@ -75,7 +78,7 @@ class QueueGroups:
             return found
         queue_groups.check_group_name(name)
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
-        request = storage_pb2.EnsureQueueGroup(topic=topic, name=name).SerializeToString()
+        request = storage_pb2.EnsureQueueGroup(topic=topic, name=name)
         await self._controller.call_with_retries(ENSURE_QUEUE_GROUP, request, timeout_ms)
         try:
             async with asyncio.timeout_at(deadline):
@@ -87,14 +90,13 @@ class QueueGroups:
             ) from None
         return found
 
-    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
+    async def handle(self, asked: storage_pb2.EnsureQueueGroup, timeout_ms: int) -> Empty:
         """Handle another node's request to create a queue group with default settings unless it exists. This runs on
         the controller leader, on behalf of ``ensure``.
         """
-        asked = storage_pb2.EnsureQueueGroup.FromString(request)
         new_group = SetQueueGroup(asked.topic, asked.name, QueueSettings(), only_new=True)
         await self._controller.decide(lambda image: queue_groups.set_group(image, new_group), timeout_ms)
-        return b""
+        return Empty()
 
 
 def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:

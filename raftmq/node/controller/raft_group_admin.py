@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.raft.types import Membership
@@ -9,13 +11,15 @@ from raftmq.core.records.raft_membership_codec import membership_from_proto, mem
 from raftmq.errors import NoLeader
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica import membership
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import Configuration
 
-INSPECT_GROUP = "raftmq.controller/InspectGroup"
-CHANGE_GROUP = "raftmq.controller/ChangeGroup"
+INSPECT_GROUP = PeerMethod(
+    "raftmq.controller/InspectGroup", peer_pb2.InspectGroupRequest, peer_pb2.InspectGroupResponse
+)
+CHANGE_GROUP = PeerMethod("raftmq.controller/ChangeGroup", peer_pb2.ChangeGroupRequest, peer_pb2.ChangeGroupResponse)
 
 
 class RaftGroupAdmin:
@@ -27,15 +31,16 @@ class RaftGroupAdmin:
         self._local_partitions = local_partitions
         self._forward = forward
         self._clock = clock
-        self.peer_methods = PeerMethods({INSPECT_GROUP: self._handle_inspect, CHANGE_GROUP: self._handle_change})
+        self.peer_methods = PeerMethods.joined(
+            INSPECT_GROUP.handled_by(self._handle_inspect), CHANGE_GROUP.handled_by(self._handle_change)
+        )
 
     async def configuration(self, group_id: GroupId, timeout_ms: int) -> Configuration:
         """Return the membership of a Raft group. The read is linearizable: it is no older than the start of
         the call.
         """
         request = peer_pb2.InspectGroupRequest(group=group_id)
-        answer = await self._ask(group_id, INSPECT_GROUP, request.SerializeToString(), timeout_ms)
-        return _from_proto(peer_pb2.InspectGroupResponse.FromString(answer))
+        return _from_proto(await self._ask(group_id, INSPECT_GROUP, request, timeout_ms))
 
     async def change(self, group_id: GroupId, expected: LogIndex, target: Membership, timeout_ms: int) -> None:
         """Propose the membership `target`, provided that the Raft group's current configuration is still log entry
@@ -44,30 +49,35 @@ class RaftGroupAdmin:
         request = peer_pb2.ChangeGroupRequest(
             group=group_id, expected_index=expected, target=membership_to_proto(target)
         )
-        await self._ask(group_id, CHANGE_GROUP, request.SerializeToString(), timeout_ms)
+        await self._ask(group_id, CHANGE_GROUP, request, timeout_ms)
 
-    async def _handle_inspect(self, request: bytes, timeout_ms: int) -> bytes:
-        group_id = GroupId(peer_pb2.InspectGroupRequest.FromString(request).group)
+    async def _handle_inspect(
+        self, request: peer_pb2.InspectGroupRequest, timeout_ms: int
+    ) -> peer_pb2.InspectGroupResponse:
+        group_id = GroupId(request.group)
         await self._local_partitions.barrier(group_id, timeout_ms)
         found = membership.configuration(self._local_partitions.replicas, group_id, self._clock.tick())
-        return _to_proto(found).SerializeToString()
+        return _to_proto(found)
 
-    async def _handle_change(self, request: bytes, _timeout_ms: int) -> bytes:
-        change = peer_pb2.ChangeGroupRequest.FromString(request)
+    async def _handle_change(
+        self, change: peer_pb2.ChangeGroupRequest, _timeout_ms: int
+    ) -> peer_pb2.ChangeGroupResponse:
         target = membership_from_proto(change.target)
         expected = LogIndex(change.expected_index)
         membership.propose_membership(
             self._local_partitions.replicas, GroupId(change.group), expected, target, self._clock.tick()
         )
-        return peer_pb2.ChangeGroupResponse().SerializeToString()
+        return peer_pb2.ChangeGroupResponse()
 
-    async def _ask(self, group_id: GroupId, method: str, request: bytes, timeout_ms: int) -> bytes:
+    async def _ask(
+        self, group_id: GroupId, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
+    ) -> ResponseT:
         leader = self._leader(group_id)
         if leader is None:
             raise NoLeader(f"no leader of Raft group {group_id} is known")
         if leader == self._local_partitions.replicas.me.node:
-            return await self.peer_methods.call(method, request, timeout_ms)
-        return await self._forward(leader, method, request, timeout_ms)
+            return await method.call(self.peer_methods.call, request, timeout_ms)
+        return await method.call(partial(self._forward, leader), request, timeout_ms)
 
     def _leader(self, group_id: GroupId) -> NodeId | None:
         """Return a Raft group's leader as known to the local replica, or else from the last leader announcement.

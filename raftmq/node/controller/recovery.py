@@ -19,9 +19,11 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import structlog
+from google.protobuf.empty_pb2 import Empty
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
@@ -37,7 +39,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.recovery import SurvivingReplica, held
 
@@ -175,11 +177,11 @@ def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostG
 
 _log = structlog.get_logger(__name__)
 
-SURVEY = "raftmq.recovery/Survey"
-STAND_BACK = "raftmq.recovery/StandBack"
-LEAD_ALONE = "raftmq.recovery/LeadAlone"
-GIVE_UP = "raftmq.recovery/GiveUp"
-GIVEN_UP = "raftmq.recovery/GivenUp"
+SURVEY = PeerMethod("raftmq.recovery/Survey", Empty, peer_pb2.SurveyReplicasResponse)
+STAND_BACK = PeerMethod("raftmq.recovery/StandBack", peer_pb2.StandBackRequest, peer_pb2.RecoveryStepResponse)
+LEAD_ALONE = PeerMethod("raftmq.recovery/LeadAlone", peer_pb2.LeadAloneRequest, peer_pb2.RecoveryStepResponse)
+GIVE_UP = PeerMethod("raftmq.recovery/GiveUp", peer_pb2.GiveUpRequest, peer_pb2.RecoveryStepResponse)
+GIVEN_UP = PeerMethod("raftmq.recovery/GivenUp", peer_pb2.GivenUpRequest, peer_pb2.RecoveryStepResponse)
 
 CALL_TIMEOUT_MS = 10_000
 IDENTIFY_WITHIN_S = 2.0
@@ -233,14 +235,12 @@ class Recovery:
         self._driving = asyncio.Lock()
         self._notified: dict[ReplicaId, int] = {}
         self._notifying: set[asyncio.Task[None]] = set()
-        self.peer_methods = PeerMethods(
-            {
-                SURVEY: self._handle_survey,
-                STAND_BACK: self._handle_stand_back,
-                LEAD_ALONE: self._handle_lead_alone,
-                GIVE_UP: self._handle_give_up,
-                GIVEN_UP: self._handle_given_up,
-            }
+        self.peer_methods = PeerMethods.joined(
+            SURVEY.handled_by(self._handle_survey),
+            STAND_BACK.handled_by(self._handle_stand_back),
+            LEAD_ALONE.handled_by(self._handle_lead_alone),
+            GIVE_UP.handled_by(self._handle_give_up),
+            GIVEN_UP.handled_by(self._handle_given_up),
         )
 
     @property
@@ -296,7 +296,7 @@ class Recovery:
 
     async def _held_by(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
         try:
-            answer = await self._ask(disk.node, SURVEY, b"")
+            answer = await self._ask(disk.node, SURVEY, Empty())
         except Unimplemented:
             raise PreconditionFailed(
                 f"node {disk.node} runs a version of raftmq that does not support recovery: upgrade it first"
@@ -305,7 +305,7 @@ class Recovery:
             raise NotReady(
                 f"node {disk.node} is running, but cannot report its replicas ({error.message}): try again"
             ) from None
-        return held_from_proto(peer_pb2.SurveyReplicasResponse.FromString(answer), disk)
+        return held_from_proto(answer, disk)
 
     # -- execution ---------------------------------------------------------------------------------------------------
 
@@ -344,12 +344,10 @@ class Recovery:
             leading_alone.setdefault(group.best.replica.node, []).append(
                 peer_pb2.GroupTerm(group=group.group, term=terms[group.group], learners=to_fields(learners))
             )
-        for method, kind, steps in (
-            (STAND_BACK, peer_pb2.StandBackRequest, standing_back),
-            (LEAD_ALONE, peer_pb2.LeadAloneRequest, leading_alone),
-        ):
-            requests = {node: kind(groups=asked).SerializeToString() for node, asked in sorted(steps.items())}
-            await asyncio.gather(*(self._ask(node, method, request) for node, request in requests.items()))
+        back = {node: peer_pb2.StandBackRequest(groups=asked) for node, asked in sorted(standing_back.items())}
+        await asyncio.gather(*(self._ask(node, STAND_BACK, request) for node, request in back.items()))
+        alone = {node: peer_pb2.LeadAloneRequest(groups=asked) for node, asked in sorted(leading_alone.items())}
+        await asyncio.gather(*(self._ask(node, LEAD_ALONE, request) for node, request in alone.items()))
 
     async def _give_up(self, plan: QuorumRecoveryPlan, metadata: Collection[LostGroup]) -> None:
         request = peer_pb2.GiveUpRequest(
@@ -364,16 +362,15 @@ class Recovery:
         node = next((group.best.replica.node for group in metadata), None if leader is None else leader[0])
         if node is None:
             raise NoLeader("the controller has no leader now: try again")
-        await self._ask(node, GIVE_UP, request.SerializeToString())
+        await self._ask(node, GIVE_UP, request)
 
-    async def _ask(self, node: NodeId, method: str, request: bytes) -> bytes:
-        if node == self._me.node:
-            return await self.peer_methods.call(method, request, CALL_TIMEOUT_MS)
-        return await self._forward(node, method, request, CALL_TIMEOUT_MS)
+    async def _ask(self, node: NodeId, method: PeerMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        send = self.peer_methods.call if node == self._me.node else partial(self._forward, node)
+        return await method.call(send, request, CALL_TIMEOUT_MS)
 
     # -- peer methods ------------------------------------------------------------------------------------------------
 
-    async def _handle_survey(self, _request: bytes, _timeout_ms: int) -> bytes:
+    async def _handle_survey(self, _request: Empty, _timeout_ms: int) -> peer_pb2.SurveyReplicasResponse:
         replicas, now = self._local_partitions.replicas, self._clock.tick()
         known = [held(replica) for replica in replicas.groups.values()]
         heartbeats = replicas.heartbeats
@@ -382,34 +379,39 @@ class Recovery:
             for node in heartbeats.nodes
             if heartbeats.silence(node, now) < self._heard_within_ms
         ]
-        return held_to_proto(known, heard).SerializeToString()
+        return held_to_proto(known, heard)
 
-    async def _handle_stand_back(self, request: bytes, timeout_ms: int) -> bytes:
+    async def _handle_stand_back(
+        self, request: peer_pb2.StandBackRequest, timeout_ms: int
+    ) -> peer_pb2.RecoveryStepResponse:
         replicas, now = self._local_partitions.replicas, self._clock.tick()
-        terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
+        terms = terms_from(request.groups)
         back = {group: term for group, (term, _) in terms.items()}
         await self._wait_for_replicas(back, timeout_ms)
         await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
-        return peer_pb2.RecoveryStepResponse().SerializeToString()
+        return peer_pb2.RecoveryStepResponse()
 
-    async def _handle_lead_alone(self, request: bytes, timeout_ms: int) -> bytes:
+    async def _handle_lead_alone(
+        self, request: peer_pb2.LeadAloneRequest, timeout_ms: int
+    ) -> peer_pb2.RecoveryStepResponse:
         replicas, now = self._local_partitions.replicas, self._clock.tick()
-        alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
+        alone = terms_from(request.groups)
         await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
         _log.warning("leading without a majority", groups=sorted(alone))
-        return peer_pb2.RecoveryStepResponse().SerializeToString()
+        return peer_pb2.RecoveryStepResponse()
 
-    async def _handle_give_up(self, request: bytes, timeout_ms: int) -> bytes:
-        message = peer_pb2.GiveUpRequest.FromString(request)
-        disks = _replicas_from(message.disks)
-        left = {GroupId(group.group): _replicas_from(group.left) for group in message.groups}
+    async def _handle_give_up(self, request: peer_pb2.GiveUpRequest, timeout_ms: int) -> peer_pb2.RecoveryStepResponse:
+        disks = _replicas_from(request.disks)
+        left = {GroupId(group.group): _replicas_from(group.left) for group in request.groups}
         wall_ms = self._clock.wall_ms()
         await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
-        return peer_pb2.RecoveryStepResponse().SerializeToString()
+        return peer_pb2.RecoveryStepResponse()
 
-    async def _handle_given_up(self, request: bytes, _timeout_ms: int) -> bytes:
-        self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
-        return peer_pb2.RecoveryStepResponse().SerializeToString()
+    async def _handle_given_up(
+        self, request: peer_pb2.GivenUpRequest, _timeout_ms: int
+    ) -> peer_pb2.RecoveryStepResponse:
+        self._heard_given_up(from_message(ReplicaId, request.disk))
+        return peer_pb2.RecoveryStepResponse()
 
     async def _wait_for_replicas(self, groups: Collection[GroupId], timeout_ms: int) -> None:
         """Wait, for at most half of `timeout_ms`, until this node has a replica of each of these Raft groups. If all
@@ -447,9 +449,9 @@ class Recovery:
         return True
 
     async def _notify_given_up(self, disk: ReplicaId) -> None:
-        request = peer_pb2.GivenUpRequest(disk=to_fields(disk)).SerializeToString()
+        request = peer_pb2.GivenUpRequest(disk=to_fields(disk))
         try:
-            await self._forward(disk.node, GIVEN_UP, request, GIVEN_UP_NOTICE_EVERY_MS)
+            await GIVEN_UP.call(partial(self._forward, disk.node), request, GIVEN_UP_NOTICE_EVERY_MS)
         except RaftmqError as error:
             _log.info("a disk that was given up is back, and cannot be told", disk=str(disk), reason=error.message)
 

@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import Protocol
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.frozen_dataclass import frozen
@@ -32,17 +31,19 @@ from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
-from raftmq.errors import InvalidArgument, NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
+from raftmq.errors import NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.leader.depth_limits import Starts
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)
 
-READ_POSITIONS = "raftmq.coordinator/ReadPositions"
+READ_POSITIONS = PeerMethod(
+    "raftmq.coordinator/ReadPositions", groups_pb2.ReadPositionsRequest, groups_pb2.ReadPositionsResponse
+)
 INTERVAL_S = 1.0
 ASK_WITHIN_MS = 3_000
 
@@ -89,7 +90,7 @@ class GroupPositions:
         self._consumed = local_partitions.replicas.maintenance.consumed_positions
         self._answers: dict[GroupId, _Answer] = {}
         self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
-        self.peer_methods = PeerMethods({READ_POSITIONS: self.handle})
+        self.peer_methods = READ_POSITIONS.handled_by(self.handle)
         self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
 
     async def run(self) -> None:
@@ -169,25 +170,21 @@ class GroupPositions:
         leader = self._local_partitions.leader_of(at)
         if leader is None:
             raise NoLeader(f"no leader of Raft group {at} is known")
-        request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids).SerializeToString()
+        request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids)
         if leader[0] == self._local_partitions.replicas.me.node:
             answer = await self.handle(request, ASK_WITHIN_MS)
         else:
-            answer = await self._forward(leader[0], READ_POSITIONS, request, ASK_WITHIN_MS)
-        found = groups_pb2.ReadPositionsResponse.FromString(answer).positions
+            answer = await READ_POSITIONS.call(partial(self._forward, leader[0]), request, ASK_WITHIN_MS)
+        found = answer.positions
         return {key_from_proto(position.partition): from_message(Consumers, position) for position in found}
 
     # -- peer method -----------------------------------------------------------------------------------------------
 
-    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
+    async def handle(self, asked: groups_pb2.ReadPositionsRequest, timeout_ms: int) -> groups_pb2.ReadPositionsResponse:
         """Report the committed offsets, including every commit that was acknowledged before this call.
 
-        Raises NotLeader, NoLeader, InvalidArgument, and NotReady if there may be readers that are not visible yet.
+        Raises NotLeader, NoLeader, and NotReady if there may be readers that are not visible yet.
         """
-        try:
-            asked = groups_pb2.ReadPositionsRequest.FromString(request)
-        except DecodeError:
-            raise InvalidArgument(f"the {READ_POSITIONS} request is malformed") from None
         at = GroupId(asked.coordinator)
         replica = self._local_partitions.replicas.group(at)
         if replica is None or not isinstance(replica.machine, GroupsMachine):
@@ -201,4 +198,4 @@ class GroupPositions:
         response = groups_pb2.ReadPositionsResponse()
         for key in sorted(found):
             response.positions.add(partition=key_to_proto(key), **to_fields(found[key]))
-        return response.SerializeToString()
+        return response

@@ -12,8 +12,6 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from google.protobuf.message import DecodeError
-
 from raftmq.common.ids import GroupId, NodeId, ProducerId, Term
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -22,16 +20,20 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.transactions.transaction import End
-from raftmq.errors import InvalidArgument, NotLeader, RaftmqError
+from raftmq.errors import NotLeader, RaftmqError
 from raftmq.internal.v1 import transactions_pb2
 from raftmq.node.coordinator.committed_offset_poller import Metadata
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Forward
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.node.replica.local_partitions import LocalPartitions
 
-END_TRANSACTIONS = "raftmq.coordinator/EndTransactions"
+END_TRANSACTIONS = PeerMethod(
+    "raftmq.coordinator/EndTransactions",
+    transactions_pb2.EndTransactionsRequest,
+    transactions_pb2.EndTransactionsResponse,
+)
 WITHIN_MS = 5_000
 """The timeout of one request."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.01, 1.0
@@ -60,7 +62,7 @@ class TransactionEnds:
         self._waiting: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._topics: tuple[MetadataImage | None, dict[int, TopicRecord]] = None, {}
-        self.peer_methods = PeerMethods({END_TRANSACTIONS: self.handle})
+        self.peer_methods = END_TRANSACTIONS.handled_by(self.handle)
 
     def may_be_numbered(self) -> bool:
         """Return whether the cluster version allows the coordinator to number its commit and abort decisions."""
@@ -154,8 +156,8 @@ class TransactionEnds:
     ) -> None:
         request = transactions_pb2.EndTransactionsRequest(ends=[message for message, _ in waiting])
         try:
-            answer = await self._forward(node, END_TRANSACTIONS, request.SerializeToString(), WITHIN_MS)
-            failures = list(transactions_pb2.EndTransactionsResponse.FromString(answer).failures)
+            answer = await END_TRANSACTIONS.call(partial(self._forward, node), request, WITHIN_MS)
+            failures = list(answer.failures)
         except RaftmqError as error:
             failures = [error.reason] * len(waiting)
         for (_, told), failure in zip(waiting, failures, strict=True):
@@ -164,17 +166,12 @@ class TransactionEnds:
 
     # -- peer method -----------------------------------------------------------------------------------------------
 
-    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Apply a coordinator's commit and abort decisions to the participants that this node leads.
-
-        Raises InvalidArgument.
-        """
-        try:
-            ends = transactions_pb2.EndTransactionsRequest.FromString(request).ends
-        except DecodeError:
-            raise InvalidArgument(f"the {END_TRANSACTIONS} request is malformed") from None
-        failures = await asyncio.gather(*(self._end(end, timeout_ms) for end in ends))
-        return transactions_pb2.EndTransactionsResponse(failures=failures).SerializeToString()
+    async def handle(
+        self, request: transactions_pb2.EndTransactionsRequest, timeout_ms: int
+    ) -> transactions_pb2.EndTransactionsResponse:
+        """Apply a coordinator's commit and abort decisions to the participants that this node leads."""
+        failures = await asyncio.gather(*(self._end(end, timeout_ms) for end in request.ends))
+        return transactions_pb2.EndTransactionsResponse(failures=failures)
 
     async def _end(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
         """Apply one commit or abort decision on this node. Return "" on success, and otherwise why it failed."""

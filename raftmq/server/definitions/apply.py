@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
-from typing import Any
+from typing import Any, Protocol
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.rpc import AnyMethod
+from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.errors import AlreadyExists, RaftmqError
 from raftmq.server.definitions.resource_loader import (
@@ -24,10 +24,14 @@ from raftmq.server.definitions.resource_loader import (
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
-Call = Callable[[AnyMethod, Any], Awaitable[Any]]
-"""Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
 Inventory = dict[Identity, Mapping[str, Value]]
 """The resources of a cluster, with their settings."""
+
+
+class Call(Protocol):
+    """Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
+
+    async def __call__(self, method: Method[RequestT, ResponseT], request: RequestT, /) -> ResponseT: ...
 
 
 class State(Enum):

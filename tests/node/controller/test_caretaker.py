@@ -13,6 +13,7 @@ from raftmq.core.raft.messages import Heartbeat
 from raftmq.core.raft.types import EntryKind
 from raftmq.errors import NoLeader
 from raftmq.node.controller.control_loop import ControlLoop
+from raftmq.node.controller.controller import IMAGE_VERSION
 from tests.node.controller.nodes import Nodes, running
 
 
@@ -149,7 +150,7 @@ def test_a_controller_without_a_quorum_fences_nobody(cluster: Nodes) -> None:
     cluster.pass_time(10)
     assert fenced(cluster, leader) == []
     with pytest.raises(NoLeader):
-        cluster.do(leader, cluster.at(leader).ask_leader("anything", b"", 1_000))
+        cluster.do(leader, cluster.at(leader).ask_leader(IMAGE_VERSION, IMAGE_VERSION.request(), 1_000))
 
 
 # -- replaced disks --------------------------------------------------------------------------------------------------

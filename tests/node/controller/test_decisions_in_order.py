@@ -211,5 +211,5 @@ def test_a_node_that_has_yet_to_register_is_told_to_wait(cluster: Nodes) -> None
     leader = cluster.leader()
     request = storage_pb2.ProducerIdsAllocated(node=9).SerializeToString()
     with pytest.raises(RaftmqError) as refused:
-        cluster.do(leader, cluster.at(leader).peer_methods.call(ALLOCATE_PRODUCER_IDS, request, 1_000))
+        cluster.do(leader, cluster.at(leader).peer_methods.call(ALLOCATE_PRODUCER_IDS.name, request, 1_000))
     assert refused.value.retriable

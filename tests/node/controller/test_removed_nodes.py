@@ -40,7 +40,7 @@ def test_a_node_that_was_removed_is_told_so_whatever_it_asks() -> None:
         remove(cluster, gone)
         core, other = cluster.node_core(gone), NodeId(cluster.leader())
         with pytest.raises(PreconditionFailed, match=f"node {gone} was removed from the cluster"):
-            cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY, b"", 1_000))
+            cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY.name, b"", 1_000))
         with pytest.raises(NotReady, match="cannot forward calls to other nodes"):  # its clients fail over
             cluster.do(gone, core.dispatcher._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
         cluster.restart(gone)

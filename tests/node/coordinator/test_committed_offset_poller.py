@@ -11,6 +11,7 @@ from raftmq.core.consumer_groups.commands import DeleteGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC, CreateTopic
 from raftmq.errors import InvalidArgument, NotLeader, NotReady, QueueFull
 from raftmq.internal.v1 import groups_pb2
+from raftmq.node.coordinator.committed_offset_poller import READ_POSITIONS
 from raftmq.node.replica.leader.depth_limits import FRESH_MS
 from raftmq.settings import DepthLimit, Overflow, TopicSettings
 from raftmq.testing.sim.world.network import Cut
@@ -167,11 +168,11 @@ def test_only_a_coordinator_answers(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     leader = cluster.leader()
     positions = cluster.node_core(leader)._positions
-    asked = groups_pb2.ReadPositionsRequest(coordinator=CONTROLLER_GROUP, topic_ids=[1]).SerializeToString()
+    asked = groups_pb2.ReadPositionsRequest(coordinator=CONTROLLER_GROUP, topic_ids=[1])
     with pytest.raises(NotLeader):
         cluster.do(leader, positions.handle(asked, 1_000))
     with pytest.raises(InvalidArgument):
-        cluster.do(leader, positions.handle(b"\xff", 1_000))
+        cluster.do(leader, positions.peer_methods.call(READ_POSITIONS.name, b"\xff", 1_000))
 
 
 def test_a_coordinator_does_not_answer_for_topics_of_which_it_has_yet_to_hear(cluster: Cluster) -> None:
@@ -180,10 +181,10 @@ def test_a_coordinator_does_not_answer_for_topics_of_which_it_has_yet_to_hear(cl
     leader = cluster.leader(at)
     positions, next_id = cluster.node_core(leader)._positions, cluster.image(leader).next_topic_id
     asked = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=[cluster.topic.topic_id])
-    cluster.do(leader, positions.handle(asked.SerializeToString(), 1_000))
+    cluster.do(leader, positions.handle(asked, 1_000))
     asked.topic_ids.append(next_id)
     with pytest.raises(NotReady):
-        cluster.do(leader, positions.handle(asked.SerializeToString(), 1_000))
+        cluster.do(leader, positions.handle(asked, 1_000))
 
 
 def test_there_are_no_consumer_groups_while_there_can_be_none() -> None:

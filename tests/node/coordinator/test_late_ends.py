@@ -13,7 +13,7 @@ from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata import feature_gates
 from raftmq.errors import NotReady
-from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, EndTransactionsResponse, TransactionEnd
+from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, TransactionEnd
 from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.v1 import transactions_pb2, types_pb2
@@ -49,9 +49,9 @@ class Parts(Groups, Queues):
         self.pass_time(SETTLES_S)
         for end in self.told:
             leader = self.leader(GroupId(end.raft_group))
-            request = EndTransactionsRequest(ends=[end]).SerializeToString()
+            request = EndTransactionsRequest(ends=[end])
             answer = self.do(leader, self.node_core(leader)._ends.handle(request, 5_000))
-            assert EndTransactionsResponse.FromString(answer).failures == [""]
+            assert answer.failures == [""]
 
 
 @pytest.fixture
