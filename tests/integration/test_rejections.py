@@ -21,6 +21,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 from tests.integration.clusters import end, free_ports
 from tests.integration.workload import until
 from tests.support.integration.observe import over_all, scrape, total
+from tests.support.rpc import METHODS
 
 pytestmark = pytest.mark.integration
 
@@ -66,7 +67,7 @@ async def headers_choose(client: Client) -> None:
 async def call(client: Client, method: str, request: Any) -> Any:
     """One call, once: what the node says to it is raised."""
     node: NodeChannel = client._router.metadata.channels()[0]
-    return await node.call(getattr(node.broker, method), request, timeout_ms=TIMEOUT_MS)
+    return await node.call(METHODS[f"Broker.{method}"], request, timeout_ms=TIMEOUT_MS)
 
 
 def produce(size: int, topic: str = TOPIC) -> broker_pb2.ProduceRequest:
