@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypedDict, Unpack
+from typing import Any, Unpack
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import checked, to_duration, unknown_option
@@ -15,10 +15,10 @@ from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
 from raftmq.client.virtual_hosts import VirtualHostAdmin
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.settings_schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
-from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
+from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, MoreTopicSettings, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
 PAGE = 1_000
@@ -35,28 +35,27 @@ _OPTION_SYNONYMS = {
 """Maps the option names of other clients and of the command line to this client's names."""
 
 
-class NoSettings(TypedDict):
-    """An empty ``TypedDict`` for ``**kwargs``, which makes type checkers reject unknown or misspelled topic
-    settings.
+def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict[str, Value]:
+    """Return the topic settings among the arguments of `method`, without those that are None.
+
+    Raises InvalidArgument for a keyword argument that is neither a parameter nor a setting.
     """
+    names, arguments = [setting.name for setting in TOPIC_SETTINGS], {**parameters, **parameters["settings"]}
+    for name in parameters["settings"]:
+        if name not in names:
+            known = dict.fromkeys(
+                known for known in (*inspect.signature(method).parameters, *names) if known != "settings"
+            )
+            raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
+    return {name: arguments[name] for name in names if arguments.get(name) is not None}
 
 
-def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
-    """Reject keyword arguments that are not parameters of `method`, by raising InvalidArgument."""
-    for name in settings:
-        known = [known for known in inspect.signature(method).parameters if known != "settings"]
-        raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
-
-
-def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
-    """Return only the settings in `parameters` that differ from the defaults, since older nodes may not know them
-    all.
-    """
-    given = {setting: parameters[setting.name] for setting in TOPIC_SETTINGS}
+def _chosen(given: Mapping[str, Value]) -> dict[str, Value]:
+    """Return only the settings that differ from the defaults, since older nodes may not know them all."""
     return {
-        setting.name: value
-        for setting, value in given.items()
-        if value not in (None, setting.default) and (value or not setting.zero_is_default)
+        name: value
+        for name, value in given.items()
+        if value != TOPIC_SETTINGS[name].default and (value or not TOPIC_SETTINGS[name].zero_is_default)
     }
 
 
@@ -125,7 +124,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         exist_ok: bool = False,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
-        **settings: Unpack[NoSettings],
+        **settings: Unpack[MoreTopicSettings],
     ) -> TopicDescription:
         """Create a topic, and wait until every partition has a leader.
 
@@ -139,13 +138,12 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises InvalidArgument, naming the field, and Unavailable or DeadlineExceeded, with the outcome.
         """
-        parameters = locals()  # with every setting under its name
-        _refuse(settings, self.create_topic)
-        chosen = _chosen(parameters) | ({} if retention_ms is None else {"retention_ms": retention_ms})
+        given = _given(locals(), self.create_topic)
+        chosen = _chosen(given) | ({} if retention_ms is None else {"retention_ms": retention_ms})
         topic = NewTopic(name, partitions, replication_factor, chosen, queue_groups or {})
         request = _creation(topic, validate_only, timeout_ms)
         try:
-            response = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)
+            response = await self._write(rpc_methods.CREATE_TOPIC, request, timeout_ms)
         except AlreadyExists:
             if not exist_ok:
                 raise
@@ -185,7 +183,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         results: list[admin_pb2.CreateTopicResult] = []
         for first in range(0, len(requests), TOPICS_AT_ONCE):
             some = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
-            results += (await self._write(lambda node: node.admin.CreateTopics, some, timeout_ms)).results
+            results += (await self._write(rpc_methods.CREATE_TOPICS, some, timeout_ms)).results
         await self._router.refresh_quietly()
         found: list[TopicDescription] = []
         for topic, result in zip(wanted, results, strict=True):
@@ -227,7 +225,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         expected_version: int = 0,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
-        **settings: Unpack[NoSettings],
+        **settings: Unpack[MoreTopicSettings],
     ) -> TopicDescription:
         """Change a topic's settings or add partitions, and return the updated topic.
 
@@ -248,8 +246,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises UnknownTopic, InvalidArgument naming the field, UnexpectedVersion, and the errors of `create_topic`.
         """
-        parameters = locals()  # with every setting under its name
-        _refuse(settings, self.alter_topic)
+        changes = _given(locals(), self.alter_topic)
         request = checked(admin_pb2.AlterTopicRequest)(
             name=name,
             partitions=partitions,
@@ -257,9 +254,8 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             expected_version=expected_version,
             validate_only=validate_only,
         )
-        changes = {setting.name: parameters[setting.name] for setting in TOPIC_SETTINGS}
-        TOPIC_SETTINGS.write({name: value for name, value in changes.items() if value is not None}, request)
-        response = await self._write(lambda node: node.admin.AlterTopic, request, timeout_ms)
+        TOPIC_SETTINGS.write(changes, request)
+        response = await self._write(rpc_methods.ALTER_TOPIC, request, timeout_ms)
         if not validate_only:
             await self._router.refresh_quietly()
         return protobuf_conversion.topic(response.topic)
@@ -267,7 +263,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
         request = checked(admin_pb2.DeleteTopicRequest)(name=name)
-        response = await self._write(lambda node: node.admin.DeleteTopic, request, timeout_ms)
+        response = await self._write(rpc_methods.DELETE_TOPIC, request, timeout_ms)
         if not self._router.metadata.learn(name, None, response.metadata_version):
             await self._router.refresh_quietly()
 
@@ -288,14 +284,14 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             request = checked(admin_pb2.DeleteRecordsRequest)(topic=topic, partition=partition, before_offset=offset)
             request.timeout.CopyFrom(to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)))
             response = await self._router.to_any(
-                lambda node: node.admin.DeleteRecords, request, timeout_ms=timeout_ms, judge=may_retry_read
+                rpc_methods.DELETE_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_read
             )
             starts[partition] = response.log_start_offset
         return starts
 
     async def list_topics(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[TopicDescription, ...]:
         """Return all topics, sorted by name."""
-        response = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
+        response = await self._read(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest(), timeout_ms)
         return tuple(protobuf_conversion.topic(t) for t in sorted(response.topics, key=lambda t: t.name))
 
     async def describe_topic(
@@ -306,7 +302,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         With `touch`, the call counts as reading the topic, which restarts its `unused_ms` timer.
         """
         request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
-        response = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
+        response = await self._read(rpc_methods.DESCRIBE_TOPIC, request, timeout_ms)
         return protobuf_conversion.topic(response.topic)
 
     async def describe_producers(
@@ -332,7 +328,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         )
         while limit is None or len(found) < limit:
             request.page_size = PAGE if limit is None else min(PAGE, limit - len(found))
-            response = await self._read(lambda node: node.broker.DescribeProducers, request, timeout_ms)
+            response = await self._read(rpc_methods.DESCRIBE_PRODUCERS, request, timeout_ms)
             found += [
                 protobuf_conversion.producer(partition.partition, info)
                 for partition in response.partitions
@@ -371,16 +367,16 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             fetch_bytes_per_s=fetch_bytes_per_s,
             requests_per_s=requests_per_s,
         )
-        await self._write(lambda node: node.admin.SetQuota, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
+        await self._write(rpc_methods.SET_QUOTA, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
 
     async def delete_quota(self, client_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a client's quota, so that the default quota ("") applies, if there is one. Raises NotFound."""
         request = checked(admin_pb2.DeleteQuotaRequest)(client_id=client_id)
-        await self._write(lambda node: node.admin.DeleteQuota, request, timeout_ms)
+        await self._write(rpc_methods.DELETE_QUOTA, request, timeout_ms)
 
     async def list_quotas(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[QuotaDescription, ...]:
         """Return all quotas, sorted by client id. The default quota, if there is one, comes first."""
-        response = await self._read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest(), timeout_ms)
+        response = await self._read(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest(), timeout_ms)
         return tuple(
             QuotaDescription(quota.client_id, quota.produce_bytes_per_s, quota.fetch_bytes_per_s, quota.requests_per_s)
             for quota in response.quotas
