@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import json
-import os
 import tempfile
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
 from urllib.parse import quote
 
 from google.protobuf.json_format import MessageToDict
 
 from raftmq.cli.commands.consume import bytes_field
 from raftmq.mirror.record_comparison import Unmatched
+from raftmq.node.storage.atomic_file import atomic_file
 from raftmq.node.storage.sync_checkpoint import sync_directory
 from raftmq.v1 import exchanges_pb2
 
 DIVERGED, REMOVED, BINDINGS = "diverged.jsonl", "removed.jsonl", "bindings.jsonl"
+_Write = Callable[[dict[str, object]], None]
 
 
 @dataclass
@@ -40,60 +41,41 @@ class FileArchive:
         self._directory: Path | None = None
 
     async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None:
-        writers: dict[str, _Writer] = {}
-        try:
+        with ExitStack() as stack:
+            writers: dict[str, _Write] = {}
             async for one in records:
                 name = DIVERGED if one.has_diverged else REMOVED
                 if name not in writers:
-                    writers[name] = self._writer(topic, name)
-                writers[name].write(_document(topic, one))
-            self.files += [writer.commit() for writer in writers.values()]
-        finally:
-            for writer in writers.values():
-                writer.close()
+                    writers[name] = stack.enter_context(self._writer(topic, name))
+                writers[name](_document(topic, one))
 
     def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None:
-        if not bindings:
-            return
-        writer = self._writer(topic, BINDINGS)
-        try:
-            for binding in bindings:
-                writer.write(MessageToDict(binding, preserving_proto_field_name=True))
-            self.files.append(writer.commit())
-        finally:
-            writer.close()
+        if bindings:
+            with self._writer(topic, BINDINGS) as write:
+                for binding in bindings:
+                    write(MessageToDict(binding, preserving_proto_field_name=True))
 
-    def _writer(self, topic: str, name: str) -> _Writer:
+    @contextmanager
+    def _writer(self, topic: str, name: str) -> Iterator[_Write]:
+        """Yield a function that writes a line. The file is added to `files` once it is durable."""
+        saved = SavedFile(topic, self._folder(topic) / name)
+
+        def write(document: dict[str, object]) -> None:
+            file.write(json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n")
+            saved.count += 1
+
+        with atomic_file(saved.path) as file:
+            yield write
+        self.files.append(saved)
+
+    def _folder(self, topic: str) -> Path:
         if self._directory is None:
             self._directory = Path(tempfile.mkdtemp(prefix=time.strftime("failback-%Y%m%d-%H%M%S-"), dir=self._parent))
             sync_directory(self._parent)
         folder = self._directory / quote(topic, safe="")
         folder.mkdir(exist_ok=True)
         sync_directory(self._directory)
-        return _Writer(SavedFile(topic, folder / name))
-
-
-class _Writer:
-    """Writes a file that gets its name only when it is complete and durable."""
-
-    def __init__(self, saved: SavedFile) -> None:
-        self._saved = saved
-        self._partial = saved.path.with_suffix(".partial")
-        self._file: BinaryIO = self._partial.open("xb")
-
-    def write(self, document: dict[str, object]) -> None:
-        self._file.write(json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n")
-        self._saved.count += 1
-
-    def commit(self) -> SavedFile:
-        self._file.flush()
-        os.fsync(self._file.fileno())
-        self._partial.rename(self._saved.path)
-        sync_directory(self._saved.path.parent)
-        return self._saved
-
-    def close(self) -> None:
-        self._file.close()
+        return folder
 
 
 def _document(topic: str, found: Unmatched) -> dict[str, object]:

@@ -23,15 +23,15 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from hashlib import blake2b
-from io import BufferedWriter
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.records.log_entry import crc32c
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import SnapshotPart
+from raftmq.node.storage.atomic_file import atomic_file, open_private
 from raftmq.node.storage.sync_checkpoint import sync_directory
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
@@ -195,13 +195,8 @@ def end(directory: Path, manifest: Manifest) -> None:
     """Write the manifest. This completes the backup."""
     sync_directory(directory / _PARTITIONS)
     sync_directory(directory)
-    unfinished = directory / (MANIFEST + ".new")
-    with _opened(unfinished, "xb") as file:
+    with atomic_file(directory / MANIFEST) as file:
         file.write(manifest.encode())
-        file.flush()
-        os.fsync(file.fileno())
-    unfinished.rename(directory / MANIFEST)
-    sync_directory(directory)
     sync_directory(directory.parent)
 
 
@@ -218,12 +213,12 @@ class PartFile:
         self._group, self._path = group, path_of(directory, group, is_tail=is_tail)
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
         self.bytes = 0
-        with _opened(self._path, "wb") as file:
+        with open_private(self._path, "wb") as file:
             self._write(file, _HEADER.pack(_MAGIC, FORMAT))
 
     def append(self, parts: Iterator[SnapshotPart] | Sequence[SnapshotPart]) -> None:
         """Append parts to the file. Raises OSError."""
-        with _opened(self._path, "ab") as file:
+        with open_private(self._path, "ab") as file:
             for part in parts:
                 body = encode_part(part).SerializeToString()
                 self._write(file, _FRAME.pack(len(body), crc32c(body)) + body)
@@ -243,11 +238,6 @@ class PartFile:
         file.write(data)
         self._digest.update(data)
         self.bytes += len(data)
-
-
-def _opened(path: Path, mode: Literal["ab", "wb", "xb"]) -> BufferedWriter:
-    """Open a file that only its owner may read, whatever the umask is."""
-    return open(path, mode, opener=lambda name, flags: os.open(name, flags | os.O_CLOEXEC, 0o600))
 
 
 # -- reading -----------------------------------------------------------------------------------------------------------
