@@ -109,6 +109,7 @@ MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of 
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
+VIRTUAL_HOST_ACLS = 14  # the controller deletes the ACL rules of a virtual host together with it
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
 FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12

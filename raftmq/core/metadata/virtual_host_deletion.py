@@ -1,19 +1,22 @@
-"""Decides the events that delete a virtual host with its queues and exchanges. This module does no I/O."""
+"""Decides the events that delete a virtual host with everything in it. This module does no I/O."""
 
 from __future__ import annotations
 
-from raftmq.common.virtual_hosts import DEFAULT_VHOST, local_name
+from raftmq.common.auth.acl_rules import ANY_NAME, EVERYONE, Rule, Rules, all_rules
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata import virtual_hosts
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import ExchangeDeleted
+from raftmq.core.metadata.feature_gates import VIRTUAL_HOST_ACLS
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicyDeleted
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 
 
 def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list[Event]:
-    """Delete a virtual host with its policies. ACL rules remain, as they do when a topic is deleted.
+    """Delete a virtual host with its policies and ACL rules.
 
     Raises InvalidArgument, NotFound, or PreconditionFailed if `force` is False and the virtual host has topics, or
     exchanges other than the built-in ones.
@@ -38,5 +41,29 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
         *map(ExchangeDeleted, exchanges),
         *map(TopicDeleted, topics),
         *policies,
+        *(_revoke(image.rules, vhost) if image.cluster_version >= VIRTUAL_HOST_ACLS else ()),
         virtual_hosts.VirtualHostDeleted(name),
     ]
+
+
+def _revoke(rules: Rules, vhost: VirtualHost) -> list[RulesSet]:
+    """Delete the rules for the names in a virtual host.
+
+    A denial stays if it restricts a permission on "*". That permission covers a later virtual host of the same name,
+    and a deletion must not give anyone more access.
+    """
+    listed = all_rules(rules)
+    allowed_everywhere = {(rule.user, rule.resource) for rule in listed if rule.name == ANY_NAME and rule.allow}
+    allowed_to_anyone = {resource for _, resource in allowed_everywhere}
+
+    def is_restricting(rule: Rule) -> bool:
+        if rule.user == EVERYONE:
+            return rule.resource in allowed_to_anyone
+        return any((user, rule.resource) in allowed_everywhere for user in (rule.user, EVERYONE))
+
+    changed = tuple(
+        Rule(*rule.key, deny=rule.deny if is_restricting(rule) else 0)
+        for rule in listed
+        if rule.name != ANY_NAME and rule.reaches(vhost.prefix)
+    )
+    return [RulesSet(changed)] if changed else []

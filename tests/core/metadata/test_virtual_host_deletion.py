@@ -1,0 +1,49 @@
+"""A new virtual host inherits no permissions from a deleted one of the same name."""
+
+from __future__ import annotations
+
+from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, all_rules
+from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.events import ClusterVersionRaised
+from raftmq.core.metadata.feature_gates import VIRTUAL_HOST_ACLS
+from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
+from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
+from tests.support.metadata.decisions import replayed
+from tests.support.metadata.image import image_of
+
+READ, WRITE = Operation.READ.value, Operation.WRITE.value
+OF_TENANT = {
+    Rule("ann", Resource.TOPIC, "live~*", READ),
+    Rule("ann", Resource.TOPIC, "live~app_x*", deny=READ),
+    Rule("ann", Resource.EXCHANGE, "live~shop", WRITE),
+    Rule(EVERYONE, Resource.BINDING, "live~shop", READ),
+}
+
+
+def rules_after_deletion(rules: set[Rule], version: int = VIRTUAL_HOST_ACLS) -> set[Rule]:
+    image = image_of(ClusterVersionRaised(version), VirtualHostCreated("live"), RulesSet(tuple(rules)))
+    return set(all_rules(replayed(image, delete_virtual_host(image, "live", force=False)).rules))
+
+
+def test_only_the_rules_of_the_virtual_host_are_deleted() -> None:
+    others = {
+        *(Rule("ann", Resource.TOPIC, name, READ) for name in ("live", "live*", "live2~*", "~*")),
+        Rule("ann", Resource.GROUP, "live~billing", READ),
+        Rule("bob", Resource.TOPIC, "*", READ),
+    }
+    assert rules_after_deletion(OF_TENANT | others) == others
+
+
+def test_a_denial_stays_if_it_restricts_a_permission_for_all_virtual_hosts() -> None:
+    kept = {
+        Rule("ann", Resource.TOPIC, "*", READ),
+        Rule(EVERYONE, Resource.TOPIC, "live~cards", deny=READ),
+        Rule(EVERYONE, Resource.EXCHANGE, "*", WRITE),
+        Rule("bob", Resource.EXCHANGE, "live~*", deny=WRITE),
+    }
+    mixed = Rule("ann", Resource.TOPIC, "live~*", allow=WRITE, deny=READ)
+    assert rules_after_deletion({*kept, mixed}) == {*kept, Rule(*mixed.key, deny=READ)}
+
+
+def test_an_earlier_cluster_version_keeps_the_rules() -> None:
+    assert rules_after_deletion(OF_TENANT, VIRTUAL_HOST_ACLS - 1) == OF_TENANT
