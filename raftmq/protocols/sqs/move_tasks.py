@@ -338,11 +338,9 @@ class _Run:
         for message in messages:
             record, place = message.record, (message.partition, message.offset)
             system = record_mapping.system_headers(record, session.seals, message.append_time_ms)
-            copies.append(
-                record_mapping.moved(
-                    record, system, record_mapping.message_id(record, system, origin, *place), session.seals
-                )
-            )
+            is_restored = session.is_restored(message.append_time_ms)
+            message_id = record_mapping.message_id(record, system, origin, *place, is_restored=is_restored)
+            copies.append(record_mapping.moved(record, system, message_id, session.seals))
             ids.append(f"move {record_mapping.id_at(origin, *place)}")  # no deduplication id has a space
         for partition, positions in by_partition(destination, copies, ids).items():
             request = broker_pb2.ProduceRequest(

@@ -159,8 +159,9 @@ class MessageFormatter:
         record = message.record
         headers = record_mapping.system_headers(record, self._seals, message.append_time_ms)
         body, attributes = record_mapping.body_in(record)
+        place, is_restored = (message.partition, message.offset), self._session.is_restored(message.append_time_ms)
         result: Json = {
-            "MessageId": record_mapping.message_id(record, headers, self._origin, message.partition, message.offset),
+            "MessageId": record_mapping.message_id(record, headers, self._origin, *place, is_restored=is_restored),
             "ReceiptHandle": b2a_base64(self._group + message.token, newline=False).decode(),
             "MD5OfBody": record_mapping.digest(body.encode()),
             "Body": body,

@@ -260,10 +260,16 @@ def _has_copied_headers(record: types_pb2.Record) -> bool:
 
 
 def message_id(
-    record: types_pb2.Record, headers: Mapping[str, bytes], origin: bytes, partition: int, offset: int
+    record: types_pb2.Record,
+    headers: Mapping[str, bytes],
+    origin: bytes,
+    partition: int,
+    offset: int,
+    *,
+    is_restored: bool = False,
 ) -> str:
-    """Return the MessageId of the record at this offset of the topic `origin`. A dead letter keeps its original id,
-    and so does a mirrored record, which has the same partition and offset as in its source.
+    """Return the MessageId of the record at this offset of the topic `origin`. A dead letter keeps its original id.
+    So does a record that was mirrored or restored, which has the same partition and offset as in its first cluster.
 
     `headers` is the result of ``system_headers``.
     """
@@ -273,7 +279,7 @@ def message_id(
     if first != origin and SOURCE in headers:
         earliest = {header.name: header.value for header in reversed(record.headers)}
         return _id_at(first, *(earliest.get(name, b"") for name in _PLACE))
-    return id_at(first if record.source_append_time_ms else origin, partition, offset)
+    return id_at(first if is_restored or record.source_append_time_ms else origin, partition, offset)
 
 
 def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:

@@ -58,6 +58,10 @@ class Session(ClientContext):
     def seals(self) -> Seals:
         return self.context.cluster.image.users.seals
 
+    def is_restored(self, append_time_ms: int) -> bool:
+        """Return whether a record with this append time comes from a backup from which the cluster was restored."""
+        return append_time_ms < self.context.view.local_partitions.replicas.restored_ms
+
     def url(self, queue: str) -> str:
         return f"{self.address}/{ACCOUNT}/{queue}"
 

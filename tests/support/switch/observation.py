@@ -7,9 +7,7 @@ else is. Observing changes the cluster: it publishes to every exchange, and empt
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from copy import deepcopy
 from dataclasses import asdict, dataclass, field
-from itertools import chain
 from typing import Any
 
 from raftmq.mirror.findings import Kind
@@ -75,16 +73,6 @@ async def observe(site: Site) -> Observation:
         # Dead-letter queues come first, because receiving from an SQS queue may add to them.
         for group in sorted(groups, key=lambda one: bool(one.settings.dead_letter_topic)):
             await _read_queue_group(site, client, group, seen)
-    return seen
-
-
-def without_fifo_ids(seen: Observation) -> Observation:
-    """Leave out the MessageId of messages in FIFO queues, which a restore changes, as docs/backup.md says."""
-    seen = deepcopy(seen)
-    for (topic, _), backlog in seen.backlogs.items():
-        if topic.endswith(".fifo"):
-            for message in chain.from_iterable(backlog.contents.values()):
-                del message["MessageId"]
     return seen
 
 

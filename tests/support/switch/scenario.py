@@ -25,7 +25,7 @@ from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
 from raftmq.node.backup.job import BackupJob
 from tests.support.switch.comparison import differences, unreported
-from tests.support.switch.observation import Observation, observe, without_fifo_ids
+from tests.support.switch.observation import Observation, observe
 from tests.support.switch.sites import SIZES, Site, restored_site, two_sites
 from tests.support.switch.workload import SHORT_MS, Workload
 
@@ -83,7 +83,7 @@ class Scenario:
             with restored_site(east, backup, self._rng.choice(SIZES)) as restored:
                 restored.run(asyncio.sleep(SETTLE_S))
                 copy = restored.run(observe(restored))
-                self._check("the restored backup", without_fifo_ids(original), without_fifo_ids(copy))
+                self._check("the restored backup", original, copy)
 
             west.run(self._workload.run(west, STEPS), LIMIT_S)
             findings = west.run(self._switch_back(west, east, backup.parent), LIMIT_S)
