@@ -15,7 +15,7 @@ conditional on it (``core.partition.mirror``). So a mirror may be killed at any 
 ``topic_sync``        copies a topic's settings and queue groups, and reports its lag
 ``queue_sync``        copies and compares a queue group's finished messages and dead letters, through ``queue_calls``
 ``state_catalog``     lists every kind of replicated state, and what a mirror does with it
-``definitions``       exports and applies virtual hosts, exchanges, bindings, policies, users, ACLs and quotas
+``definitions``       exports and applies virtual hosts, exchanges, bindings, policies, users, keys, ACLs and quotas
 ``definition_scope``  decides which of them belong to the selected topics
 ``definition_sync``   copies and compares them
 ``findings``          the differences and limits that a comparison finds

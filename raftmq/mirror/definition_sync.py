@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.virtual_hosts import prefix_of, sibling_name
+from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
 from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unimplemented, UnknownBinding
 from raftmq.mirror import state_catalog
@@ -190,13 +190,8 @@ class DefinitionSync:
             return "differs from the source's" if present is not None or was_pending else ""
         was_seen, leads_to_copy = (kind, identity) in self._seen, kind is Kind.BINDINGS and bool(present.binding.topic)
         if not (was_seen or (leads_to_copy and present.exchange in source.items.get(Kind.EXCHANGES, ()))):
-            prefix = definition.prefix(present)
-            prefixes = {one.prefix for one in source.items.get(Kind.VIRTUAL_HOSTS, {}).values()}
-            # Queues may be declared after the switch in a virtual host that has no topics yet.
-            is_taken_over = selection.is_everything and prefix in prefixes and not is_in_use
-            is_elsewhere = prefix is not None and prefix not in selection.prefixes and not is_taken_over
-            is_harmless = is_elsewhere or kind in (Kind.VIRTUAL_HOSTS, Kind.EXCHANGES)
-            return "" if is_harmless else "exists only in this cluster: delete it here, or create it in the source"
+            is_surplus = _is_surplus(definition, present, selection)
+            return "exists only in this cluster: delete it here, or create it in the source" if is_surplus else ""
         if is_in_use and not leads_to_copy:
             return f"was deleted in the source, but {_IN_USE}"
         if not was_pending:
@@ -204,6 +199,21 @@ class DefinitionSync:
         with suppress(UnknownBinding):  # it went with its exchange
             await definition.remove(self._destination, present)
         return ""
+
+
+def _is_surplus(definition: Definition[Any], item: Any, selection: Selection) -> bool:
+    """Return whether an item that only the destination has is a difference. It may have been deleted in the source
+    while no mirror ran.
+
+    It is none in a virtual host that the mirror does not take over. A mirror of '*' takes over all that have no
+    writable topics, because queues may be declared there after the switch.
+    """
+    if definition.kind is Kind.EXCHANGES and local_name(item.name).startswith("amq."):
+        return False  # every cluster has the built-in exchanges, and stores them when they are first used
+    prefix = definition.prefix(item)
+    return (
+        prefix is None or prefix in selection.prefixes or (selection.is_everything and prefix not in selection.in_use)
+    )
 
 
 def _is_about(user: str, kind: Kind, item: Any) -> bool:

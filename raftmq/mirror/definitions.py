@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata.policy_definitions import CLASSIC
-from raftmq.errors import Unimplemented
+from raftmq.errors import NotFound, PreconditionFailed, Unimplemented
 from raftmq.mirror.connection import Connection
 from raftmq.mirror.findings import Kind
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
@@ -192,6 +193,40 @@ class Users(Definition[access_pb2.User]):
 
     def title(self, item: access_pb2.User) -> str:
         return f"user {item.name}"
+
+
+class AccessKeys(Definition[access_pb2.AccessKey]):
+    """The access keys of SQS and SNS clients. Their secrets are derived from a seed file, which no call reveals, so the
+    operator must copy that. The field `seed` of an item is 1 if the node that listed it has its seed, and otherwise 0.
+    """
+
+    kind = Kind.ACCESS_KEYS
+
+    async def export(self, cluster: Connection) -> dict[Hashable, access_pb2.AccessKey]:
+        listed = await cluster.read(lambda node: node.access.ListAccessKeys, access_pb2.ListAccessKeysRequest())
+        for key in listed.keys:
+            if not key.seed_fingerprint:
+                raise Unimplemented("the cluster is too old to export access keys: upgrade all of its nodes")
+            key.seed = min(key.seed, 1)
+        return {key.key_id: key for key in listed.keys}
+
+    async def apply(
+        self, cluster: Connection, item: access_pb2.AccessKey, present: access_pb2.AccessKey | None
+    ) -> None:
+        if present is None:
+            await cluster.write(lambda node: node.access.CreateAccessKey, access_pb2.CreateAccessKeyRequest(copy=item))
+        elif item.seed and not present.seed:
+            raise PreconditionFailed(
+                "this cluster lacks its seed: append the source's certs/access.seed to that file on all nodes here"
+            )
+
+    async def remove(self, cluster: Connection, item: access_pb2.AccessKey) -> None:
+        request = access_pb2.DeleteAccessKeyRequest(key_id=item.key_id)
+        with suppress(NotFound):  # it was deleted with its user
+            await cluster.write(lambda node: node.access.DeleteAccessKey, request)
+
+    def title(self, item: access_pb2.AccessKey) -> str:
+        return f"access key {item.key_id} of user {item.user}"
 
 
 class Acls(Definition[rules_pb2.AccessRule]):

@@ -26,6 +26,7 @@ from raftmq.v1 import groups_pb2
 
 COMMITS_MAX = 500
 """The number of offsets in one request. Each may have 4 KiB of metadata."""
+_AHEAD = "are ahead of the source's: unless its consumers have read those records here, reset the offsets here"
 
 
 class _Changes(NamedTuple):
@@ -55,7 +56,7 @@ class OffsetCopier:
         self.findings: dict[str, list[Finding]] = {}
         """The groups whose offsets differ or are unknown after the last pass, by topic."""
         self.failed_groups: Counter[str] = Counter()
-        """The number of those groups that are differences and not limits, by topic."""
+        """The number of groups whose offsets could not be copied, by topic."""
         self._source = source
         self._destination = destination
         self._warn = warn
@@ -80,7 +81,10 @@ class OffsetCopier:
         for finding in findings:
             self.findings[finding.topic].append(finding)
         self.failed_groups = Counter(
-            topic for topic, found in self.findings.items() for one in found if not one.is_limit
+            topic
+            for topic, found in self.findings.items()
+            for one in found
+            if one.kind == Kind.OFFSETS and not one.is_limit
         )
         for finding in (*unreadable, *(one for one in findings if not one.is_limit)):
             self._warn(finding.text)
@@ -117,14 +121,16 @@ class OffsetCopier:
     ) -> list[Finding]:
         """Commit a consumer group's changed offsets in the destination, and return where they still differ.
 
-        An offset that is ahead here is only a limit, because that is what a consumer causes that has moved early.
-        So is other metadata.
+        An offset that is ahead here makes the group skip records, unless its consumers have moved early and read them.
+        Only the operator knows which, so it is a kind of its own, which can be accepted without accepting lost offsets.
         """
 
-        def findings(keys: Iterable[Partition], problem: str, *, is_limit: bool = False) -> list[Finding]:
+        def findings(
+            keys: Iterable[Partition], problem: str, kind: Kind = Kind.OFFSETS, *, is_limit: bool = False
+        ) -> list[Finding]:
             subject = f"the offsets of consumer group {group.name} in topic"
             return [
-                Finding(Kind.OFFSETS, f"{subject} {topic} {problem}", topic, group.name, is_limit)
+                Finding(kind, f"{subject} {topic} {problem}", topic, group.name, is_limit)
                 for topic in sorted({topic for topic, _ in keys})
             ]
 
@@ -155,7 +161,7 @@ class OffsetCopier:
             failed = findings((*changes.forward, *changes.backward), f"cannot be copied: {error.message}")
         return [
             *failed,
-            *findings(ahead, "are ahead of the source's, and are kept", is_limit=True),
+            *findings(ahead, _AHEAD, Kind.OFFSETS_AHEAD),
             *findings(annotated, "have other metadata than the source's, which is kept", is_limit=True),
         ]
 

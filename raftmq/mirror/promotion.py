@@ -68,12 +68,20 @@ class TopicStatus:
         return None if None in ages else max(age or 0 for age in ages)
 
 
-async def describe_topics(destination: Destination, names: Sequence[str]) -> list[TopicStatus]:
+async def describe_topics(
+    destination: Destination, names: Sequence[str], *, last_known: bool = False
+) -> list[TopicStatus]:
+    """With `last_known`, a leader that has had no report yet gives the findings of its predecessor. They may be much
+    older than the topic's report age, which also counts copied batches, so they must not confirm a copy.
+    """
+
     async def describe(name: str) -> TopicStatus:
         described = await destination.describe(name)
         partitions = tuple(map(_partition, described.partitions))
         first = described.partitions[0]
         findings = from_wire(first.comparison) if first.HasField("comparison") else None
+        if last_known and first.HasField("inherited_comparison"):
+            findings = from_wire(first.inherited_comparison)
         return TopicStatus(name, described.topic_id, described.mirror_source, partitions, findings)
 
     return await for_each(names, describe)
@@ -169,7 +177,7 @@ async def wait_for_mirror(
                     has_caught_up = all(one.end_offset >= ends[key] for key, one in partitions.items())
                     if reports >= REPORTS and has_settled and has_caught_up:
                         return Confirmation(topics, True, [])
-    return Confirmation(topics, False, silent)
+    return Confirmation(await describe_topics(destination, names, last_known=True), False, silent)
 
 
 async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:

@@ -39,7 +39,7 @@ class MirrorOptions:
     skip_deleted: bool = False
     """Whether to continue if the source deletes records before they are copied."""
     include: Collection[str] = ()
-    """The kinds of ``state_catalog.OPTIONAL`` to copy from a raftmq source."""
+    """The ``state_catalog.OPTIONS`` that are chosen for a raftmq source."""
 
     def selects(self, name: str) -> bool:
         patterns = (one for one in self.topics if one.startswith("__") or not name.startswith("__"))

@@ -28,8 +28,8 @@ class State:
     """Otherwise, the module of this package that copies it."""
     compared_by: str = ""
     """The module of this package that reports its differences."""
-    is_optional: bool = False
-    """Whether it is copied only with ``--include``."""
+    option: Kind | None = None
+    """The value of ``--include`` without which it is not copied."""
     limit: str = ""
     """What is not copied or compared, for users."""
     applies_to_kafka: bool = False
@@ -67,6 +67,7 @@ STATES = (
         limit="A committed offset that is deleted in the source stays in the copy.",
         applies_to_kafka=True,
     ),
+    State(Kind.OFFSETS_AHEAD, "", compared_by="offset_sync"),
     State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", copied_by="queue_sync", compared_by="topic_sync"),
     State(
         Kind.DEAD_LETTERS,
@@ -90,15 +91,22 @@ STATES = (
         Kind.USERS,
         "MetadataImage.users Users.by_name",
         definitions.Users(),
-        is_optional=True,
+        option=Kind.USERS,
         limit="Users and their passwords are not copied.",
         applies_to_kafka=True,
+    ),
+    State(
+        Kind.ACCESS_KEYS,
+        "Users.keys",
+        definitions.AccessKeys(),
+        option=Kind.USERS,
+        limit="The access keys of SQS and SNS clients are not copied.",
     ),
     State(
         Kind.ACLS,
         "MetadataImage.rules",
         definitions.Acls(),
-        is_optional=True,
+        option=Kind.ACLS,
         limit="ACLs are not copied.",
         applies_to_kafka=True,
     ),
@@ -106,15 +114,16 @@ STATES = (
         Kind.QUOTAS,
         "MetadataImage.quotas",
         definitions.Quotas(),
-        is_optional=True,
+        option=Kind.QUOTAS,
         limit="Quotas are not copied.",
         applies_to_kafka=True,
     ),
     State(
         Kind.SECRETS,
-        "Users.secret Users.keys Users.ended Users.seals_since_ms",
-        limit="Access keys and sessions are not copied. A secured cluster trusts the senders, SQS ids and dead-letter "
-        "origins of copied messages only if the source had signed them, and an administrator ran the mirror.",
+        "Users.secret Users.ended Users.seals_since_ms",
+        limit="Sessions are not copied, because each cluster signs with its own secret. A secured cluster trusts the "
+        "senders, SQS ids and dead-letter origins of copied messages only if the source had signed them, and an "
+        "administrator ran the mirror.",
     ),
     State(
         Kind.APPEND_TIMES,
@@ -126,13 +135,15 @@ STATES = (
     State(
         Kind.DELIVERIES,
         "StateKind.QUEUE_LEASE StateKind.QUEUE_RECORDS",
-        limit="Delivery counts are copied only for dead letters. Retry delays are not copied, and messages in flight "
-        "are delivered again. A message that was not sent through SQS gets a new SQS MessageId.",
+        limit="Messages in flight are delivered again, and delivery counts and retry delays start over, because they "
+        "belong to the source's leases. Dead letters keep their counts. A message that was not sent through SQS gets a "
+        "new SQS MessageId.",
     ),
     State(
         Kind.DEDUPLICATION,
         "StateKind.PRODUCER StateKind.MESSAGE_ID StateKind.MESSAGE_ID_PAGE StateKind.QUEUE_PROCESSED",
-        limit="Producer ids, deduplication ids and processed keys are not copied, so a retry may create a duplicate.",
+        limit="Producer ids, deduplication ids and processed keys are not copied, because they are not part of the "
+        "records. A message that is sent to both clusters is stored twice.",
         applies_to_kafka=True,
     ),
     State(
@@ -152,7 +163,9 @@ LOCAL: Mapping[str, str] = {
         "MetadataImage.removed PartitionRecord.group PartitionRecord.replicas PartitionRecord.move "
         "PartitionRecord.moves TopicRecord.kind TopicRecord.mirror_source"
     ),
-    "It is the history of a copy.": "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at",
+    "It is the history of a copy.": (
+        "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at StateKind.MIRROR_COMPARISON"
+    ),
     "It is an id or a counter that each cluster assigns itself.": (
         "MetadataImage.version MetadataImage.next_group_id MetadataImage.next_topic_id MetadataImage.next_producer_id "
         "MetadataImage.next_operation_id MetadataImage.next_queue_group_id TopicRecord.topic_id TopicRecord.version "
@@ -168,18 +181,20 @@ LOCAL: Mapping[str, str] = {
 }
 """The state that a standby does not need, by the reason for that."""
 
-OPTIONAL = tuple(state.kind for state in STATES if state.is_optional)
+OPTIONAL = tuple(state.kind for state in STATES if state.option)
+OPTIONS = tuple(dict.fromkeys(state.option for state in STATES if state.option))
+"""The values of ``--include``."""
 
 
 def copied_definitions(included: Collection[str]) -> list[Definition[Any]]:
-    """Return the definitions to copy, given the optional kinds that the operator has chosen."""
-    return [one.definition for one in STATES if one.definition and (not one.is_optional or one.kind in included)]
+    """Return the definitions to copy, given the `OPTIONS` that the operator has chosen."""
+    return [one.definition for one in STATES if one.definition and (not one.option or one.option in included)]
 
 
 def limits(included: Collection[str], *, is_kafka: bool) -> list[Finding]:
     """Return the limits that a mirror has whatever its topics are."""
     states = [*(one for one in STATES if one.applies_to_kafka), *KAFKA_STATES] if is_kafka else STATES
-    return [Finding(one.kind, is_limit=True) for one in states if one.limit and one.kind not in included]
+    return [Finding(one.kind, is_limit=True) for one in states if one.limit and one.option not in included]
 
 
 def explain(finding: Finding) -> str:

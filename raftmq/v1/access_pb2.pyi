@@ -480,12 +480,15 @@ class AccessKey(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     CREATED_AT_FIELD_NUMBER: _builtins.int
     SEED_FIELD_NUMBER: _builtins.int
+    SEED_FINGERPRINT_FIELD_NUMBER: _builtins.int
     key_id: _builtins.str
     user: _builtins.str
     seed: _builtins.int
     """Position of the key's seed in this node's seed file, from 1. If 0, the seed is missing and this
     node cannot verify the key.
     """
+    seed_fingerprint: _builtins.str
+    """Identifies the key's seed without revealing it, in 16 hexadecimal digits."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -495,10 +498,11 @@ class AccessKey(_message.Message):
         user: _builtins.str = ...,
         created_at: _timestamp_pb2.Timestamp | None = ...,
         seed: _builtins.int = ...,
+        seed_fingerprint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "key_id", b"key_id", "seed", b"seed", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "key_id", b"key_id", "seed", b"seed", "seed_fingerprint", b"seed_fingerprint", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -509,16 +513,26 @@ class CreateAccessKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     USER_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """A user name, as in SetUserRequest.name."""
+    """A user name, as in SetUserRequest.name. It must be empty if `copy` is set, so that a node of an
+    earlier release rejects the request instead of creating a new key.
+    """
+    @_builtins.property
+    def copy(self) -> Global___AccessKey:
+        """Adds this key of another cluster, as ListAccessKeys returned it. It has the same secret on nodes
+        that have its seed. The response has no secret, and a retry changes nothing.
+        """
+
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
+        copy: Global___AccessKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

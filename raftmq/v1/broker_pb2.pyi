@@ -1458,7 +1458,9 @@ class GetServerInfoResponse(_message.Message):
       `AppendMirroredRequest.mirror_source`, `FenceMirrorRequest.epoch`;
       ListQueuePages, ReadQueueRange, BeginQueueCopy, WriteQueueRange;
       VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
-      `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`.
+      `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`,
+      `MirroredPartition.inherited_comparison`, `CreateAccessKeyRequest.copy`,
+      `AccessKey.seed_fingerprint`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

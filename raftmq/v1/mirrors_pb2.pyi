@@ -293,6 +293,7 @@ class MirroredPartition(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     FAILED_GROUPS_FIELD_NUMBER: _builtins.int
     COMPARISON_FIELD_NUMBER: _builtins.int
+    INHERITED_COMPARISON_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     end_offset: _builtins.int
     """Everything before this offset has been copied."""
@@ -314,6 +315,12 @@ class MirroredPartition(_message.Message):
     def comparison(self) -> Global___Comparison:
         """From the same request. It is unset if that had none, and in nodes of earlier releases."""
 
+    @_builtins.property
+    def inherited_comparison(self) -> Global___Comparison:
+        """Set instead of `comparison` while this leader has received no report: the last comparison that
+        an earlier leader received. It needs cluster version 14.
+        """
+
     def __init__(
         self,
         *,
@@ -325,10 +332,11 @@ class MirroredPartition(_message.Message):
         error: _types_pb2.Error | None = ...,
         failed_groups: _builtins.int = ...,
         comparison: Global___Comparison | None = ...,
+        inherited_comparison: Global___Comparison | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "error", b"error", "report_age", b"report_age"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "error", b"error", "inherited_comparison", b"inherited_comparison", "report_age", b"report_age"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "end_offset", b"end_offset", "error", b"error", "failed_groups", b"failed_groups", "fenced", b"fenced", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "end_offset", b"end_offset", "error", b"error", "failed_groups", b"failed_groups", "fenced", b"fenced", "inherited_comparison", b"inherited_comparison", "partition", b"partition", "report_age", b"report_age", "source_end_offset", b"source_end_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

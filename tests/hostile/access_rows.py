@@ -50,6 +50,12 @@ def _keys() -> Iterator[Row]:
     for what, name in {"nobody": "", "everybody": "*", "a mebibyte": "x" * 2**20}.items():
         yield row(f"{ACCESS}/CreateAccessKey", what, create(user=name), "INVALID_ARGUMENT", "user")
     yield row(f"{ACCESS}/CreateAccessKey", "an unsecured cluster", create(user="u"), "PRECONDITION_FAILED", "")
+    key = {"key_id": "RMQK" + "A" * 16, "user": "u", "seed_fingerprint": "0" * 16}
+    yield row(f"{ACCESS}/CreateAccessKey", "a user and a copy", create(user="u", copy=key), "INVALID_ARGUMENT", "user")
+    wrong = {"key_id": "x" * 2**20, "user": "*", "seed_fingerprint": "", "created_at": {"seconds": 2**62}}
+    for field, value in wrong.items():
+        request = create(copy=key | {field: value})
+        yield row(f"{ACCESS}/CreateAccessKey", f"a wrong {field}", request, "INVALID_ARGUMENT", f"copy.{field}")
     yield row(f"{ACCESS}/DeleteAccessKey", "no id", delete(), "INVALID_ARGUMENT", "key_id")
     yield row(f"{ACCESS}/DeleteAccessKey", "a mebibyte", delete(key_id="x" * 2**20), "NOT_FOUND", "key_id")
 

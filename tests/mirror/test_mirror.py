@@ -168,6 +168,18 @@ def test_new_metadata_of_an_idle_group_is_copied_or_listed(before: str, expected
     simulate(scenario)
 
 
+def test_an_offset_that_is_ahead_in_the_copy_is_a_difference() -> None:
+    async def scenario(client: Client) -> None:
+        await mirrored_group(client, 1)
+        await client.groups.commit_offsets(PREFIX + "billing", {(COPY, 0): 3})
+        async with mirroring_all(client, TOPIC):
+            assert await differences(client) == [(Kind.OFFSETS_AHEAD, COPY)]
+            await client.groups.commit_offsets("billing", {(TOPIC, 0): 3})
+            assert await differences(client) == []
+
+    simulate(scenario)
+
+
 def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
     async def scenario(client: Client) -> None:
         async def consume_and_copy() -> None:

@@ -14,15 +14,17 @@ import pytest_asyncio
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
+from raftmq.common.auth.access_keys import secret_of, seeds_in
 from raftmq.config import load
 from raftmq.core.records.header_signatures import AMQP_SEAL
-from raftmq.errors import PermissionDenied
+from raftmq.errors import AlreadyExists, PermissionDenied
 from raftmq.mirror.connection import Connection
-from raftmq.mirror.definitions import Users
+from raftmq.mirror.definitions import AccessKeys, Users
 from raftmq.mirror.findings import Kind
 from raftmq.testing.history.cluster_launcher import started
-from raftmq.v1 import mirrors_pb2, types_pb2
+from raftmq.v1 import access_pb2, mirrors_pb2, types_pb2
 from tests.integration.clusters import free_ports
+from tests.protocols.amqp.client import until
 from tests.support.cli.subprocesses import run
 from tests.support.mirrors import differences, mirroring
 
@@ -122,3 +124,34 @@ async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides:
     async with sides[0].login("reader") as reader, mirroring(reader, west, "queue"):
         assert await differences(west, "queue") == [Kind.BINDINGS, Kind.EXCHANGES]
     assert (await west.exchanges.trace("shop")).topics == ("queue",)
+
+
+async def test_access_keys_follow_their_users_and_differ_until_the_seed_is_copied(sides: list[Side]) -> None:
+    east, west = (side.admin for side in sides)
+    await east.admin.create_topic("keys", partitions=1)
+    key = await east.users.add_key("sender")
+    async with mirroring(east, west, "keys"):
+        assert await differences(west, "keys") == []
+    assert not await west.users.list_keys()
+    async with mirroring(east, west, "keys", include=[Kind.USERS]):
+        assert await differences(west, "keys") == [Kind.ACCESS_KEYS]
+        source, standby = (side.folder / "certs/access.seed" for side in sides)
+        standby.write_bytes(standby.read_bytes() + source.read_bytes())
+
+        async def has_seed() -> bool:
+            return all(one.seed for one in await west.users.list_keys())
+
+        await until(has_seed)
+        assert await differences(west, "keys") == []
+        (copy,) = (await AccessKeys().export(Connection(west))).values()
+        assert secret_of(seeds_in(standby.read_bytes())[copy.seed_fingerprint], copy.key_id, copy.user) == key.secret
+
+        request = access_pb2.CreateAccessKeyRequest(copy=copy)
+        assert not (await Connection(east).write(lambda node: node.access.CreateAccessKey, request)).secret
+        request.copy.user = "admin"
+        with pytest.raises(AlreadyExists):
+            await Connection(east).write(lambda node: node.access.CreateAccessKey, request)
+
+        await east.users.withdraw_key(key.key_id)
+        assert await differences(west, "keys") == []
+    assert not await west.users.list_keys()

@@ -112,6 +112,22 @@ async def test_changes_and_deletions_of_definitions_follow(pair: Pair) -> None:
     assert await exported(pair.west) == await exported(east)
 
 
+async def test_definitions_that_were_deleted_while_no_mirror_ran_are_differences(pair: Pair) -> None:
+    east, west = pair.east, pair.west
+    await east.admin.create_virtual_host("former")
+    await east.exchanges.declare("live~old", "fanout")
+    async with mirroring(east, west):
+        assert await differences(west, ORDERS) == []
+    await east.admin.delete_virtual_host("former")
+    await east.exchanges.delete("live~old")
+    async with mirroring(east, west):
+        assert await differences(west, ORDERS) == [Kind.EXCHANGES, Kind.VIRTUAL_HOSTS]
+        await west.exchanges.delete("live~old")
+        await west.admin.create_topic("former~own", partitions=1)
+        assert await differences(west, ORDERS) == []
+    await west.admin.delete_virtual_host("former", force=True)
+
+
 async def test_a_mirror_of_some_topics_copies_only_what_leads_to_them(pair: Pair) -> None:
     east = pair.east
     await east.admin.create_topic("live~audit", partitions=1)

@@ -33,7 +33,7 @@ def test_every_kind_of_finding_has_one_entry() -> None:
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.kind.value)
 def test_state_is_compared_or_names_its_limit(state: State) -> None:
     assert state.definition or state.compared_by or state.limit
-    assert state.limit or not state.is_optional
+    assert state.limit or not state.option
     assert state.compared_by or not state.copied_by
     assert state.definition is None or state.definition.kind is state.kind
     assert all(find_spec(f"raftmq.mirror.{module}") for module in (state.copied_by, state.compared_by) if module)

@@ -34,7 +34,7 @@ from raftmq.mirror.promotion import (
 )
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
-from raftmq.mirror.state_catalog import OPTIONAL
+from raftmq.mirror.state_catalog import OPTIONS
 
 app = typer.Typer(
     help="Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make them "
@@ -91,7 +91,8 @@ async def run_mirror(
         list[str] | None,
         typer.Option(
             metavar="KIND",
-            help="Also copy 'users' (with their passwords), 'acls' or 'quotas' from a raftmq source. Can be repeated.",
+            help="Also copy 'users' (with their passwords and access keys), 'acls' or 'quotas' from a raftmq source. "
+            "Can be repeated.",
         ),
     ] = None,
 ) -> None:
@@ -105,8 +106,8 @@ async def run_mirror(
     and retried, and the others are still copied.
     """
     source.check()
-    if include and not (source.from_raftmq and set(include) <= set(OPTIONAL)):
-        raise CommandError(f"--include needs --from-raftmq, and one of {', '.join(OPTIONAL)}", code=ExitCode.USAGE)
+    if include and not (source.from_raftmq and set(include) <= set(OPTIONS)):
+        raise CommandError(f"--include needs --from-raftmq, and one of {', '.join(OPTIONS)}", code=ExitCode.USAGE)
     options, warn = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted, include or ()), Warnings()
     try:
         async with target.client() as client, source.connect(warn) as connected:
@@ -167,7 +168,7 @@ async def status(
 ) -> None:
     """Show how far the mirrored topics are behind their sources."""
     async with target.client() as client:
-        found = await describe_topics(Destination(client), await _mirrored(client, topics or ()))
+        found = await describe_topics(Destination(client), await _mirrored(client, topics or ()), last_known=True)
 
     def row(topic: TopicStatus) -> tuple[object, ...]:
         lag = "unknown" if any(one.error for one in topic.partitions) else f"{topic.lag:,}"
@@ -214,14 +215,14 @@ async def _compare(
     if not names:
         raise CommandError("this cluster has no mirrored topics", hint="'raftmq mirror run' creates them")
     if wait_s is None:
-        confirmation = Confirmation(await describe_topics(destination, names), False, [])
+        confirmation = Confirmation(await describe_topics(destination, names, last_known=True), False, [])
     else:
         confirmation = await wait_for_mirror(destination, names, wait_s, is_source_live=is_source_live)
     findings = findings_of(confirmation.topics, patterns or ["*"])
     if not confirmation.is_confirmed:  # Only the reports of other topics say why one is quarantined.
         with suppress(RaftmqError):
             others = await describe_topics(
-                destination, [one for one in await _mirrored(client, ()) if one not in names]
+                destination, [one for one in await _mirrored(client, ()) if one not in names], last_known=True
             )
             relayed = (one for one in findings_of(others) if one.topic in names)
             findings = sorted({*findings, *relayed})

@@ -6,7 +6,9 @@ is stored. Nodes derive it when they need it:
     secret = HMAC(seed, id and user)
 
 The metadata holds the id, the user and the name of the seed. The seed is in a file next to the certificates, outside
-every data directory and backup. Ids are random and chosen by a node, so no request can reveal a secret a second time.
+every data directory and backup. A node returns a secret only for an id that it has just chosen at random, so no request
+can reveal a secret a second time. A key that a mirror copies to another cluster works there if that has its seed.
+
 The file may hold several seeds, one per line. New keys use the first, and a key is valid while its seed is in the file.
 """
 

@@ -17,6 +17,7 @@ from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.immutable_maps import with_changes, without
+from raftmq.core.records.batch import TIMESTAMP_MAX_MS
 from raftmq.core.records.header_signatures import Seals
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
@@ -37,6 +38,8 @@ every session of the user that expires before the remaining ones counts as ended
 CLOCK_SKEW_S = 3_600
 """Ended sessions are remembered this long past their expiry, because the clocks of nodes differ."""
 _NAME = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
+_KEY_ID = re.compile(r"RMQK[A-Z2-7]{16}")
+_SEED_FINGERPRINT = re.compile(r"[0-9a-f]{16}")
 
 
 @frozen
@@ -270,6 +273,22 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
             f"the cluster has reached the limit of {KEYS_MAX} access keys: revoke some first", field="user"
         )
     return [key]
+
+
+def copy_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
+    """Add an access key of another cluster. Raises the errors of ``make_key``, and AlreadyExists if another key has its
+    id.
+    """
+    check_name(key.user, "copy.user")
+    if not _KEY_ID.fullmatch(key.key_id):
+        raise InvalidArgument("must be the id of an access key", field="copy.key_id")
+    if not _SEED_FINGERPRINT.fullmatch(key.seed):
+        raise InvalidArgument("must be 16 hexadecimal digits", field="copy.seed_fingerprint")
+    if not 0 <= key.wall_ms <= TIMESTAMP_MAX_MS:
+        raise InvalidArgument("must be between the years 1970 and 9999", field="copy.created_at")
+    if image.users.keys.get(key.key_id, key) != key:
+        raise AlreadyExists("another access key has this id", field="copy.key_id")
+    return make_key(image, key)
 
 
 def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:

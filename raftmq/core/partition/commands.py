@@ -66,7 +66,9 @@ PAGE_VERSION = 11
 ALIGN_VERSION = 11
 """Queue commands with an `Align`. Allowed from ``metadata.feature_gates.MIRRORED_QUEUES`` on."""
 DEMOTE_VERSION = 12
-"""`DemoteCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from ``metadata.feature_gates.FAILBACK`` on."""
+"""`DemoteCommand`, `ComparisonCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from
+``metadata.feature_gates.FAILBACK`` on.
+"""
 NEWEST_VERSION = DEMOTE_VERSION
 
 
@@ -141,6 +143,14 @@ class DemoteCommand:
 
 
 @frozen
+class ComparisonCommand:
+    """Stores how a mirror found the copy to differ from its source, so that later leaders know it too."""
+
+    comparison: bytes
+    """An encoded ``raftmq.v1.Comparison``, or empty if none is known."""
+
+
+@frozen
 class PageCommand:
     """Makes the partition store its state in pages from this entry on, and converts a limited part of the existing
     state. The leader repeats it for as long as ``PartitionMachine.needs_paging``.
@@ -154,6 +164,7 @@ PartitionCommand = (
     | CompactCommand
     | FenceMirrorCommand
     | DemoteCommand
+    | ComparisonCommand
     | PageCommand
     | QueueCommand
 )
@@ -165,7 +176,9 @@ def version_of(command: PartitionCommand) -> int:
         return COMPACT_COMMAND_VERSION
     if isinstance(command, PageCommand):
         return PAGE_VERSION
-    if isinstance(command, DemoteCommand) or (isinstance(command, FenceMirrorCommand) and command.epoch):
+    if isinstance(command, DemoteCommand | ComparisonCommand) or (
+        isinstance(command, FenceMirrorCommand) and command.epoch
+    ):
         return DEMOTE_VERSION
     if not isinstance(command, QueueCommand):
         return MIRROR_VERSION if isinstance(command, FenceMirrorCommand) else VERSION
@@ -237,6 +250,8 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(fence_mirror=to_fields(command))
         case DemoteCommand():
             message = storage_pb2.PartitionCommand(demote=to_fields(command))
+        case ComparisonCommand():
+            message = storage_pb2.PartitionCommand(comparison=to_fields(command))
         case PageCommand():
             message = storage_pb2.PartitionCommand(page=storage_pb2.PageCommand())
         case QueueCommand():
@@ -280,6 +295,8 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return FenceMirrorCommand(message.fence_mirror.epoch)
         case "demote":
             return DemoteCommand(message.demote.epoch)
+        case "comparison":
+            return ComparisonCommand(message.comparison.comparison)
         case "page":
             return PageCommand()
         case "queue":

@@ -25,7 +25,7 @@ from raftmq.common.ids import Offset
 
 FINDINGS_MAX = 200
 FINDING_TEXT_MAX = 600
-"""The limits on the comparison in a report, which the leader keeps in memory."""
+"""The limits on the comparison in a report, which the partition stores."""
 
 
 @frozen

@@ -116,6 +116,8 @@ class PartitionMachine(StateMachine):
         self.is_paged = False
         """Whether a ``PageCommand`` was applied."""
         self.mirror = NO_MIRROR
+        self.comparison = self._taken_comparison = b""
+        """The value of the last ``ComparisonCommand``. It has its own row, because it is large and rarely changes."""
         self.compaction_target: CompactCommand | None = None
         """The compaction target (``partition.compaction``), or None if none was ever set."""
         self.prioritized_below = 0
@@ -184,6 +186,8 @@ class PartitionMachine(StateMachine):
                 producer_id, state = ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)
                 self.producers.load(producer_id, state)
                 self.transactions.load_producer(producer_id, state)
+            elif kind is StateKind.MIRROR_COMPARISON:
+                self.comparison = self._taken_comparison = value
             elif kind is StateKind.ABORTED:
                 self.transactions.load_aborted(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
             else:
@@ -244,7 +248,11 @@ class PartitionMachine(StateMachine):
         for marker, one in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
             rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
         self._dirty_aborted.clear()
-        return rows + self.message_ids.pages.take_rows() + self.queues.take_rows()
+        rows += self.message_ids.pages.take_rows()
+        if self.comparison != self._taken_comparison:
+            self._taken_comparison = self.comparison
+            rows.append((StateKind.MIRROR_COMPARISON, b"", self.comparison or None))
+        return rows + self.queues.take_rows()
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
@@ -257,6 +265,7 @@ class PartitionMachine(StateMachine):
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
             *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
             *self.message_ids.pages.rows(),
+            *([(StateKind.MIRROR_COMPARISON, b"", self.comparison)] if self.comparison else []),
             *self.queues.all_rows(),
         ]
 
@@ -511,7 +520,9 @@ class PartitionMachine(StateMachine):
             case commands.FenceMirrorCommand(epoch):
                 self.mirror = self.mirror.fenced(epoch)
             case commands.DemoteCommand(epoch):
-                self.mirror = self.mirror.demoted(epoch, self.next_offset)
+                self.mirror, self.comparison = self.mirror.demoted(epoch, self.next_offset), b""
+            case commands.ComparisonCommand(comparison):
+                self.comparison = comparison
             case CompactCommand():
                 self.compaction_target = accepted(
                     self.compaction_target, command, self.compactable_before(), entry.index

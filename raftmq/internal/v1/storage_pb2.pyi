@@ -680,6 +680,26 @@ class DemoteCommand(_message.Message):
 Global___DemoteCommand: _TypeAlias = DemoteCommand  # noqa: Y015
 
 @_typing.final
+class ComparisonCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPARISON_FIELD_NUMBER: _builtins.int
+    comparison: _builtins.bytes
+    """A raftmq.v1.Comparison, or empty if none is known."""
+    def __init__(
+        self,
+        *,
+        comparison: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ComparisonCommand: _TypeAlias = ComparisonCommand  # noqa: Y015
+
+@_typing.final
 class AbortedTransactionRow(_message.Message):
     """Value of an aborted transaction's row. The key is the offset of its marker."""
 
@@ -717,6 +737,7 @@ class PartitionCommand(_message.Message):
     PAGE_FIELD_NUMBER: _builtins.int
     FENCE_MIRROR_FIELD_NUMBER: _builtins.int
     DEMOTE_FIELD_NUMBER: _builtins.int
+    COMPARISON_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
         """Time passes without records: proposed only when something is due."""
@@ -749,6 +770,10 @@ class PartitionCommand(_message.Message):
     def demote(self) -> Global___DemoteCommand:
         """Version 12: the partition accepts only mirrored batches."""
 
+    @_builtins.property
+    def comparison(self) -> Global___ComparisonCommand:
+        """Version 12: how the mirror found the copy to differ from its source."""
+
     def __init__(
         self,
         *,
@@ -760,12 +785,13 @@ class PartitionCommand(_message.Message):
         page: Global___PageCommand | None = ...,
         fence_mirror: Global___FenceMirrorCommand | None = ...,
         demote: Global___DemoteCommand | None = ...,
+        comparison: Global___ComparisonCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote", "comparison"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 

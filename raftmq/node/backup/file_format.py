@@ -44,7 +44,7 @@ COMPACTED_FORMAT = 3
 CUT_FORMAT = 4
 """The format of a manifest with a consistent cut or a metadata snapshot. Releases that know neither reject it."""
 PAGED_FORMAT = 5
-"""The format of a manifest with paged state, which earlier releases would take for damage."""
+"""The format of a manifest with paged state or other rows that earlier releases would take for damage."""
 _OPTIONAL = {
     "missing": INCOMPLETE_FORMAT,
     "has_bases": COMPACTED_FORMAT,

@@ -27,7 +27,7 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.log_entry import CorruptEntry, chain_follows
-from raftmq.core.records.state_machine import PAGED_KINDS, PoisonEntry, TopicKind
+from raftmq.core.records.state_machine import VERSION_14_KINDS, PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.backup import file_format
@@ -311,7 +311,7 @@ class BackupJob:
                     _checked(log, part)
                 case SnapshotState():
                     digest.add(part.rows)
-                    self._has_paged_state |= any(kind in PAGED_KINDS for kind, _, _ in part.rows)
+                    self._has_paged_state |= any(kind in VERSION_14_KINDS for kind, _, _ in part.rows)
                 case SnapshotEnd():
                     end = part
             file.append([part])

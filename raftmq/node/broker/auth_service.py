@@ -27,6 +27,7 @@ from raftmq.core.metadata.users import (
     Users,
     alter_verifiers,
     check_name,
+    copy_key,
     delete_user,
     end_session,
     make_key,
@@ -79,7 +80,7 @@ class AccessService:
             "Access.AlterScramCredentials": by_controller(self.alter_scram_credentials, name="user"),
             "Access.DeleteUser": by_controller(self.delete_user, name="user"),
             "Access.ListUsers": MethodHandler(self.list_users, reads=True),
-            "Access.CreateAccessKey": by_controller(self.create_key, user="user"),
+            "Access.CreateAccessKey": by_controller(self.create_key),
             "Access.DeleteAccessKey": by_controller(self.delete_key, key_id="access key"),
             "Access.ListAccessKeys": MethodHandler(self.list_keys, reads=True),
             "Access.AddRules": MethodHandler(self.add_rules, reads=False, target=_rules_target),
@@ -190,6 +191,8 @@ class AccessService:
     async def create_key(
         self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
     ) -> access_pb2.CreateAccessKeyResponse:
+        if request.HasField("copy"):
+            return await self._copy_key(request, context)
         check_name(request.user, "user")
         name, seed = await self._authenticator.seeds.for_new_keys()
         key = AccessKeyMade(new_key_id(), request.user, name, int(time.time() * 1000))
@@ -199,6 +202,24 @@ class AccessService:
             key=_key_info(key, [name]),
             secret=secret_of(seed, key.key_id, key.user),
         )
+
+    async def _copy_key(
+        self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
+    ) -> access_pb2.CreateAccessKeyResponse:
+        """The caller chooses the id, so the response must not have the secret, which may be that of an existing key."""
+        if request.user:
+            raise InvalidArgument("must be empty if a key is copied", field="user")
+        copy = request.copy
+        created_ms = copy.created_at.seconds * 1000 + copy.created_at.nanos // 1_000_000
+        key = AccessKeyMade(
+            copy.key_id,
+            copy.user,
+            copy.seed_fingerprint,
+            created_ms,
+        )
+        await self._view.decide(lambda image: copy_key(image, key), context)
+        seeds = list(await self._authenticator.seeds.by_name())
+        return access_pb2.CreateAccessKeyResponse(header=self._view.controller_header(), key=_key_info(key, seeds))
 
     async def delete_key(
         self, request: access_pb2.DeleteAccessKeyRequest, context: CallContext
@@ -262,7 +283,7 @@ def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
 
     `seeds` lists the names of this node's key derivation seeds in order.
     """
-    info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
+    info = access_pb2.AccessKey(key_id=key.key_id, user=key.user, seed_fingerprint=key.seed)
     info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
     info.created_at.FromMilliseconds(key.wall_ms)
     return info

@@ -16,6 +16,8 @@ _HIDDEN = "the details need permission to describe the cluster"
 
 
 def check_comparison(comparison: mirrors_pb2.Comparison) -> None:
+    """Raise InvalidArgument for findings beyond the limits. Unknown fields, which no limit covers, are removed."""
+    comparison.DiscardUnknownFields()
     field = "comparison.findings"
     expect_at_most(FINDINGS_MAX, len(comparison.findings), field)
     for finding in comparison.findings:

@@ -130,11 +130,19 @@ class MirrorService:
             is_in_log = position.offset >= machine.whole_from
             if state is None or state.start > offset or (state.start < offset and is_in_log):
                 await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
+        comparison = request.comparison if request.HasField("comparison") else None
+        await self._store_comparison(group, request.comparison)
         leader = self._partitions.leader(group)
         leader.admit()
-        comparison = request.comparison if request.HasField("comparison") else None
         leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups, comparison)
         return mirrors_pb2.ReportSourceResponse(header=self._view.header(group))
+
+    async def _store_comparison(self, group: GroupId, comparison: mirrors_pb2.Comparison) -> None:
+        """Replicate a comparison that has changed, because nobody can repeat it once the source is lost."""
+        leader, encoded = self._partitions.leader(group), comparison.SerializeToString(deterministic=True)
+        if encoded != leader.stored_comparison and self._view.controller.image.cluster_version >= FAILBACK:
+            leader.admit()
+            await self._partitions.propose(group, commands.ComparisonCommand(encoded))
 
     # -- describing --------------------------------------------------------------------------------------------------
 
@@ -188,8 +196,10 @@ class MirrorService:
             fenced=leader.applied.is_fenced,
             failed_groups=leader.failed_groups,
             comparison=leader.comparison,
+            inherited_comparison=leader.inherited_comparison,
         )
-        redact(described.comparison, self._dispatcher.sees(context.caller))
+        for comparison in (described.comparison, described.inherited_comparison):
+            redact(comparison, self._dispatcher.sees(context.caller))
         if lag.report_age_ms is not None:
             described.report_age.FromMilliseconds(lag.report_age_ms)
         return response

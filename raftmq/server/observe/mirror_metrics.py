@@ -22,7 +22,8 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
             ages_s = [float("inf") if lag.report_age_ms is None else lag.report_age_ms / 1000 for lag in lags]
             readings.put(metrics.MIRROR_REPORT_AGE, max(ages_s), topic.name)
         for replica in replicas:
-            if replica.leadership and (comparison := replica.leadership.mirror.comparison):
+            mirror = replica.leadership.mirror if replica.leadership else None
+            if mirror and (comparison := mirror.comparison or mirror.inherited_comparison):
                 differences |= {(one.kind, one.topic, one.text) for one in comparison.findings if not one.is_limit}
     for kind, count in sorted(Counter(kind for kind, _, _ in differences).items()):
         readings.put(metrics.MIRROR_DIFFERENCES, count, kind)

@@ -23,7 +23,7 @@ class Difference(NamedTuple):
     upstream: str = ""
     """Another topic whose difference of this kind can cause this one."""
     is_kept: bool = False
-    """Whether a consumer that has moved early could have caused it. A promotion lists that as a limit of the group."""
+    """Whether only the metadata of an offset differs. A promotion lists that as a limit of the group."""
 
     def is_reported_by(self, finding: Finding) -> bool:
         return (
@@ -63,8 +63,8 @@ def _compare_offsets(source: Observation, copy: Observation) -> Iterator[Differe
         is_implied = partition > 0 and wanted is None and found == (0, "")
         if wanted != found and not is_implied:
             text = f"partition {partition} is at {found} instead of {wanted}"
-            is_kept = bool(wanted and found and found[0] >= wanted[0])
-            yield Difference(Kind.OFFSETS, text, topic, group, is_kept=is_kept)
+            kind = Kind.OFFSETS_AHEAD if wanted and found and found[0] > wanted[0] else Kind.OFFSETS
+            yield Difference(kind, text, topic, group, is_kept=bool(wanted and found and found[0] == wanted[0]))
 
 
 def _holding_topic(topic: str) -> str:

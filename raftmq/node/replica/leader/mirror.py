@@ -41,18 +41,33 @@ class MirrorLeader:
         self._proposed: MirrorState | None = None
         """The state after this term's proposals, or None if there were none."""
         self._report: tuple[Offset, Tick] | None = None
-        """The source's end offset and the time of its last report. Reports are not replicated, so that an idle mirror
-        does not grow the log."""
+        """The source's end offset and the time of its last report. Of a report, only a changed comparison is
+        replicated, so that an idle mirror does not grow the log."""
         self.failed_groups = 0
         """The number of consumer groups whose offsets the mirror could not copy, according to that report."""
         self.comparison: mirrors_pb2.Comparison | None = None
         """The differences from the source, if that report had a comparison."""
 
     @property
-    def applied(self) -> MirrorState:
+    def _machine(self) -> PartitionMachine:
         machine = self._replica.machine
         assert isinstance(machine, PartitionMachine), "only the topics of users are mirrored"
-        return machine.mirror
+        return machine
+
+    @property
+    def applied(self) -> MirrorState:
+        return self._machine.mirror
+
+    @property
+    def stored_comparison(self) -> bytes:
+        return self._machine.comparison
+
+    @property
+    def inherited_comparison(self) -> mirrors_pb2.Comparison | None:
+        """The comparison that an earlier leader stored, until the mirror reports to this one."""
+        if self._report is None and self.stored_comparison:
+            return mirrors_pb2.Comparison.FromString(self.stored_comparison)
+        return None
 
     @property
     def _state(self) -> MirrorState:
@@ -97,12 +112,10 @@ class MirrorLeader:
         """Return whether only a mirror can extend the log of this demoted partition, and may do so at its end. The
         markers of transactions that were open at the demotion are still appended after it.
         """
-        machine = self._replica.machine
-        assert isinstance(machine, PartitionMachine)
         return (
             self.applied.is_demoted
             and self._state.accepts(self._replica.end_offset)
-            and all(state.transaction is None for _, state in machine.producers)
+            and all(state.transaction is None for _, state in self._machine.producers)
         )
 
     def report(
