@@ -1,4 +1,4 @@
-"""Lists every kind of state that a cluster replicates, and says what a mirror does with it.
+"""Lists every kind of state that a cluster replicates, and says what a mirror and a definitions file do with it.
 
 A test fails if a field of the cluster metadata, or a kind of row of a state machine, is missing here. So a new feature
 must decide how a standby gets it, or name the limit that every promotion then prints.
@@ -8,11 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 from raftmq.mirror import definitions
 from raftmq.mirror.definitions import Definition
 from raftmq.mirror.findings import Finding, Kind
+
+
+class FileFormat(Enum):
+    """The formats of definitions files, which ``raftmq.server.definitions`` reads."""
+
+    RAFTMQ = auto()
+    RABBITMQ_EXPORT = auto()
+    """The management API's export, which has no topics but AMQP queues. RabbitMQ's own also has users and ACLs."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +43,11 @@ class State:
     """What is not copied or compared, for users."""
     applies_to_kafka: bool = False
     """Whether a Kafka source has the limit too."""
+    files: Collection[FileFormat] = ()
+    """The formats of definitions files that carry it. They carry no records, positions or secrets of a cluster."""
+
+
+_ALL_FORMATS = tuple(FileFormat)
 
 
 STATES = (
@@ -43,6 +57,7 @@ STATES = (
         "StateKind.QUEUE_HELD StateKind.QUEUE_HELD_PAGE",
         copied_by="partition_copier",
         compared_by="runner",
+        files=_ALL_FORMATS,
     ),
     State(
         Kind.SETTINGS,
@@ -51,6 +66,7 @@ STATES = (
         compared_by="topic_sync",
         limit="The replication factor, min_in_sync_replicas, unused_ms and LogAppendTime are not copied.",
         applies_to_kafka=True,
+        files=_ALL_FORMATS,
     ),
     State(
         Kind.QUEUE_GROUPS,
@@ -58,6 +74,7 @@ STATES = (
         copied_by="topic_sync",
         compared_by="topic_sync",
         limit="Transient AMQP queues are not copied, and neither are their bindings.",
+        files=_ALL_FORMATS,
     ),
     State(
         Kind.OFFSETS,
@@ -79,14 +96,16 @@ STATES = (
         Kind.VIRTUAL_HOSTS,
         "MetadataImage.virtual_hosts MetadataImage.virtual_host_settings",
         definitions.VirtualHosts(),
+        files=_ALL_FORMATS,
     ),
     State(
         Kind.EXCHANGES,
         "MetadataImage.exchanges ExchangeRecord.name ExchangeRecord.kind ExchangeRecord.alternate ExchangeRecord.label",
         definitions.Exchanges(),
+        files=_ALL_FORMATS,
     ),
-    State(Kind.BINDINGS, "ExchangeRecord.bindings", definitions.Bindings()),
-    State(Kind.POLICIES, "MetadataImage.policies", definitions.Policies()),
+    State(Kind.BINDINGS, "ExchangeRecord.bindings", definitions.Bindings(), files=_ALL_FORMATS),
+    State(Kind.POLICIES, "MetadataImage.policies", definitions.Policies(), files=[FileFormat.RABBITMQ_EXPORT]),
     State(
         Kind.USERS,
         "MetadataImage.users Users.by_name",
@@ -94,6 +113,7 @@ STATES = (
         option=Kind.USERS,
         limit="Users and their passwords are not copied.",
         applies_to_kafka=True,
+        files=[FileFormat.RAFTMQ],
     ),
     State(
         Kind.ACCESS_KEYS,
@@ -109,6 +129,7 @@ STATES = (
         option=Kind.ACLS,
         limit="ACLs are not copied.",
         applies_to_kafka=True,
+        files=[FileFormat.RAFTMQ],
     ),
     State(
         Kind.QUOTAS,
