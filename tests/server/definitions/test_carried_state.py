@@ -39,7 +39,6 @@ State = dict[Kind, dict[Any, Any]]
 
 @asynccontextmanager
 async def node(folder: Path) -> AsyncIterator[tuple[LocalCluster, Client]]:
-    folder.mkdir()
     cluster = LocalCluster(configuration(folder.name, folder, 1))
     async with started(cluster), connect(cluster.bootstrap) as client:
         yield cluster, client
@@ -77,6 +76,8 @@ def declared(file_format: FileFormat) -> set[Kind]:
 
 
 async def test_files_carry_what_the_catalog_declares(tmp_path: Path) -> None:
+    for name in ("east", "west"):
+        (tmp_path / name).mkdir()
     assert FILE.keys() == Definitions.model_fields.keys(), "use the new key here, and declare its kind in the catalog"
     (tmp_path / "password").write_text("a long password")
     (tmp_path / "definitions.yml").write_text(yaml.safe_dump(FILE))
