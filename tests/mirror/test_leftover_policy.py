@@ -12,8 +12,10 @@ from tests.support.switch.scenario import MirrorProcess
 from tests.support.switch.sites import two_sites
 
 
-@pytest.mark.parametrize(("is_in_source", "expected"), [(True, [Kind.POLICIES]), (False, [])])
-def test_it_is_a_difference_in_an_empty_virtual_host_of_the_source(is_in_source: bool, expected: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("is_in_source", "expected"), [(True, [Kind.POLICIES]), (False, [Kind.POLICIES, Kind.VIRTUAL_HOSTS])]
+)
+def test_it_is_a_difference_in_a_virtual_host_without_topics(is_in_source: bool, expected: list[str]) -> None:
     async def scenario() -> list[str]:
         async with east.grpc() as source, west.grpc() as standby:
             await source.admin.create_topic("orders", partitions=1)
