@@ -61,8 +61,8 @@ class PartitionCopier:
         return max(0, self.source_end - (self.position or 0))
 
     async def run(self) -> None:
-        """Copy records until the topic is promoted to a writable one. Raises MirrorError, or a RaftmqError that is not
-        transient.
+        """Copy records until the destination says that the topic is promoted. Raises MirrorError, or a RaftmqError that
+        is not transient.
         """
         while True:
             try:

@@ -223,17 +223,22 @@ class Mirror:
             self._stop(topic.name)  # an operator has deleted the copy, so it starts over
         mirrored = self.topics.setdefault(topic.name, MirroredTopic(source, topic))
         mirrored.source, mirrored.topic = source, topic
-        for copier in mirrored.copiers:
+
+        def start(number: int) -> asyncio.Task[None]:
+            work = self._copy(topic.name, mirrored.copiers[number])
+            return tasks.create_task(work, name=f"mirror-{topic.name}-{number}")
+
+        for number, copier in enumerate(mirrored.copiers):
             copier.source_topic = source
+            if mirrored.tasks[number].done():  # A node whose metadata predates a failback takes the topic for promoted.
+                mirrored.tasks[number] = start(number)
         for number in range(len(mirrored.copiers), min(source.partitions, len(topic.partitions))):
             copier = PartitionCopier(
                 self._source, self._destination, source, topic, number, self._warn,
                 skip_deleted=self._options.skip_deleted, seals=self._seals,
             )  # fmt: skip
             mirrored.copiers.append(copier)
-            mirrored.tasks.append(
-                tasks.create_task(self._copy(topic.name, copier), name=f"mirror-{topic.name}-{number}")
-            )
+            mirrored.tasks.append(start(number))
 
     async def _copy(self, name: str, copier: PartitionCopier) -> None:
         await self._isolated(name, copier.run())

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -326,6 +327,24 @@ def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, 
         with pytest.raises(SourceChanged, match=finding):
             await PartitionCopier(source, Destination(client), source_topic, topic, 0, lambda _: None).run()
 
+    simulate(scenario)
+
+
+def test_a_rejection_by_a_node_with_stale_metadata_does_not_end_the_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+    append, rejections = Destination.append, [MirrorFenced("the node does not know the failback yet")]
+
+    async def reject_once(*arguments: Any) -> None:
+        if rejections:
+            raise rejections.pop()
+        await append(*arguments)
+
+    async def scenario(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        await write(client, b"a")
+        await catch_up(client)
+        assert (await read(client, COPY), rejections) == ([(0, b"a")], [])
+
+    monkeypatch.setattr(Destination, "append", reject_once)
     simulate(scenario)
 
 
