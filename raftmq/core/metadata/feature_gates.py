@@ -114,6 +114,7 @@ LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all node
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
 FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12
 MIRRORED_QUEUES = 14  # leaders of mirrored topics may propose the queue op `Align`
+LEASE_GRACE = 14  # leaders lengthen the leases of AMQP consumers, and end them on time themselves
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

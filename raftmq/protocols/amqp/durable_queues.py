@@ -33,6 +33,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
+from raftmq.node.replica.queues.settings import acks_are_awaited
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.consumer_selection import Demand
@@ -267,9 +268,10 @@ class Topic(Outbox[_Item]):
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        return ReceiveResult(
-            messages, response.ready, late + len(response.acked.failures), request.HasField("partition")
-        )
+        combines_acks, settings = request.HasField("partition"), self._settings()
+        may_delay_acks = combines_acks and settings is not None and not acks_are_awaited(settings)
+        late += len(response.acked.failures)
+        return ReceiveResult(messages, response.ready, late, combines_acks, may_delay_acks)
 
     async def leave(self, worker: str) -> None:
         await self._call(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))

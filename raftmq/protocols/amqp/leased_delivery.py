@@ -22,6 +22,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import structlog
 
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
+from raftmq.node.replica.queues.lease_grace import worker_of
 from raftmq.protocols.amqp.consumer_selection import Demand, QueueConsumer
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
 from raftmq.protocols.amqp.queue_interface import Message, Queue, Settlement
@@ -40,6 +41,9 @@ SURPLUS_S = 0.2
 DEAD_LETTER_WAIT_S = 1.0
 GATHER_S = 0.01
 """The longest time that a settlement waits for others, or for the next ``basic.get``, to share a call with."""
+FLOW_MS = 100
+"""While messages arrive at least this often, acknowledgements wait this long for the next receive call to carry them,
+and that call waits as long for a message. The source then commits them together with that message."""
 
 
 class ReceiveResult(NamedTuple):
@@ -52,6 +56,8 @@ class ReceiveResult(NamedTuple):
     """The number of acknowledgements that arrived after their lease had expired."""
     combines_acks: bool = False
     """Whether the source writes the acknowledgements and the lease of one call in a single log entry."""
+    may_delay_acks: bool = False
+    """Whether it does so, and no other message or publisher waits for an acknowledgement."""
 
 
 class Source(Protocol):
@@ -136,7 +142,10 @@ class LeasedQueue(Queue):
         """Whether more messages were ready at the last lease."""
         self._expects_get = False
         """Whether a client is draining a backlog with ``basic.get``, so that its next call can carry the acks."""
-        self._get_timer: asyncio.TimerHandle | None = None
+        self._is_flowing = False
+        """Whether the last receive call got messages within `FLOW_MS`, and acknowledgements may be delayed."""
+        self._ack_timer: asyncio.TimerHandle | None = None
+        """Sends the acknowledgements that wait for a call to carry them."""
         self._wanted = asyncio.Event()
         self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
         self._pulling: asyncio.Task[None] | None = None
@@ -145,7 +154,7 @@ class LeasedQueue(Queue):
         self._extending: asyncio.Task[None] | None = None
 
     def _new_worker(self) -> str:
-        return f"amqp-node-{self._context.cluster.node_id}-{secrets.token_hex(4)}"
+        return worker_of(self._context.cluster.node_id, secrets.token_hex(4))
 
     # -- leasing -----------------------------------------------------------------------------------------------------
 
@@ -182,7 +191,7 @@ class LeasedQueue(Queue):
                 _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
             self.end()
         finally:
-            self._pulling, self._has_backlog = None, False
+            self._pulling, self._has_backlog, self._is_flowing = None, False, False
             self._send_settlements()
             self._give_back()
 
@@ -212,18 +221,21 @@ class LeasedQueue(Queue):
 
     async def _receive(self, credit: int) -> None:
         call = partial(self.source.receive, self._worker, secrets.token_hex(8), self.consumers.demand(), credit)
-        received = None
-        if self._has_backlog and self._can_carry_acks():
-            with suppress(RaftmqError):  # both are then retried separately
-                received = await self._receive_with_acks(call)
-        if received is None:
-            self._has_backlog, self._is_waiting = False, True
-            self._send_settlements()
-            try:
+        received, began_s = None, asyncio.get_running_loop().time()
+        try:
+            if (self._has_backlog or self._is_flowing) and self._can_carry_acks():
+                self._is_waiting = not self._has_backlog
+                with suppress(RaftmqError):  # both are then retried separately
+                    received = await self._receive_with_acks(partial(call, FLOW_MS if self._is_waiting else 0))
+            if received is None:
+                self._has_backlog, self._is_waiting = False, True
+                self._send_settlements()
                 received = await self._retry(partial(call, 0 if self._ahead else WAIT_MS), lambda: bool(self.consumers))
-            finally:
-                self._is_waiting = False
+        finally:
+            self._is_waiting = False
         if received is not None:
+            is_prompt = asyncio.get_running_loop().time() - began_s < FLOW_MS / 1000
+            self._is_flowing = received.may_delay_acks and is_prompt and bool(received.messages)
             self._has_backlog = received.ready > 0
             self._pace(received)
             self._surplus += self._hold(received.messages)
@@ -251,15 +263,16 @@ class LeasedQueue(Queue):
         is_free = self._settling is None and not self._sending.locked()
         return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
-    async def _receive_with_acks(self, call: Callable[[int, list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
+    async def _receive_with_acks(self, call: Callable[[list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
         """Lease new messages and send pending acknowledgements in one broker call, which needs only one log entry.
 
-        It does not wait for messages, which would delay the acks.
+        The call must not wait long for messages, because later settlements wait for its response.
         """
         async with self._sending:
             messages, begun = self._settlements.pop(Settlement.ACK), self._settled.begun
+            self._stop_ack_timer()
             try:
-                received = await call(0, [message.token for message in messages])
+                received = await call([message.token for message in messages])
             except BaseException:
                 self._settlements.setdefault(Settlement.ACK, []).extend(messages)
                 raise
@@ -329,15 +342,20 @@ class LeasedQueue(Queue):
                 self._give_back()  # they go behind the requeued messages
         if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
             self._wanted.set()  # it is sent with the next receive call
-        elif settlement is Settlement.ACK and self._expects_get:
-            self._get_timer = self._get_timer or asyncio.get_running_loop().call_later(GATHER_S, self._end_get_wait)
+        elif settlement is Settlement.ACK and (self._expects_get or self._is_flowing):
+            wait_s = FLOW_MS / 1000 if self._is_flowing else GATHER_S
+            self._ack_timer = self._ack_timer or asyncio.get_running_loop().call_later(wait_s, self._end_ack_wait)
         else:
             self._send_settlements()
 
-    def _end_get_wait(self) -> None:
-        """Stop waiting for a ``basic.get`` on which to piggyback the pending acknowledgements, and send them now."""
-        self._expects_get, self._get_timer = False, None
+    def _end_ack_wait(self) -> None:
+        self._expects_get, self._ack_timer = False, None
         self._send_settlements()
+
+    def _stop_ack_timer(self) -> None:
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
+            self._ack_timer = None
 
     def _send_settlements(self) -> None:
         if self._settling is None and self._settlements:
@@ -430,13 +448,11 @@ class LeasedQueue(Queue):
                 return await receive(0)
             return None
 
-        if self._get_timer is not None:
-            self._get_timer.cancel()
-            self._get_timer = None
+        self._stop_ack_timer()
         try:
             if self._expects_get and self._can_carry_acks():
                 with suppress(RaftmqError):  # both are then retried separately
-                    received = await self._receive_with_acks(receive)
+                    received = await self._receive_with_acks(partial(receive, 0))
         finally:
             self._send_settlements()
         received = received or await self._retry(call, lambda: not self.is_gone) or ReceiveResult([], 0)

@@ -114,7 +114,7 @@ class Partition:
 def test_the_state_machine_never_waits():
     names = (
         "queue_leader outputs views group_leader pending_receives read_ahead expiry_sweeper single_active_worker "
-        "lease_secrets"
+        "lease_grace lease_secrets"
     )
     for name in names.split():
         nodes = list(ast.walk(ast.parse((Path(package.__file__).parent / f"{name}.py").read_text())))

@@ -10,6 +10,7 @@ The queue leader is a synchronous state machine: events go in, and log entries a
       ├ read_ahead            enqueues new records into the group
       ├ expiry_sweeper        removes records that expire or overflow
       ├ single_active_worker  chooses the worker of a group with a single active worker
+      ├ lease_grace           keeps the leases of AMQP consumers while the cluster is overloaded
       └ lease_secrets         ties delivery tokens to one group of one cluster
 
 Everything that waits is outside it, and uses it only through events.

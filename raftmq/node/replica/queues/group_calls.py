@@ -174,7 +174,7 @@ class GroupCalls:
         ops = [
             Retime(self.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
             if request.alone
-            else Extend(self.queue, LeaseId(lease), secret, request.lease_ms)
+            else Extend(self.queue, LeaseId(lease), secret, self.leader.with_grace(secret, request.lease_ms))
             for (lease, secret), positions in leases.items()
         ]
         answers = await self.driver.execute(ops, request.timeout_ms)

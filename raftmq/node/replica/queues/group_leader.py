@@ -38,6 +38,7 @@ from raftmq.core.partition.queues.commands import (
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.errors import Outcome, QueuePaused, RaftmqError
 from raftmq.node.replica.queues.expiry_sweeper import Sweeper
+from raftmq.node.replica.queues.lease_grace import GRACE_MS, node_of
 from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.outputs import Outputs
 from raftmq.node.replica.queues.pending_receives import (
@@ -50,9 +51,10 @@ from raftmq.node.replica.queues.pending_receives import (
 )
 from raftmq.node.replica.queues.read_ahead import Lookahead
 from raftmq.node.replica.queues.request_types import ReceiveRequest
-from raftmq.node.replica.queues.settings import age_of, settings_of
+from raftmq.node.replica.queues.settings import acks_are_awaited, age_of, settings_of
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
 from raftmq.node.replica.queues.views import PartitionView
+from raftmq.settings import LEASE_MS_MAX
 
 _log = structlog.get_logger(__name__)
 
@@ -200,7 +202,7 @@ class GroupLeader:
         state, settings = self.state, self.record.settings
         if state is None or call.outcome is not None or not call.request.wait_ms:
             return Tick(0)
-        if settings.ordered_by_key or settings.single_active_worker or settings.depth or state.breaker_until:
+        if acks_are_awaited(settings) or state.breaker_until:
             return Tick(0)
         leases, later = state.leases, self.partition.stamp()[0] + LEASE_MARGIN_MS
         lasts = all(op.lease not in leases.moved and leases.named(op.lease, op.secret, later) for op in acks)
@@ -334,13 +336,21 @@ class GroupLeader:
 
     def _grant(self, call: PendingReceive, count: int) -> None:
         assert 0 < count <= call.request.messages
-        request, secret = call.request, self.scope.new_secret(self.partition.entropy)
+        request = call.request
+        has_grace = node_of(request.worker) is not None and self.partition.settings_context().has_grace
+        secret = self.scope.new_secret(self.partition.entropy, has_grace=has_grace)
         self._pending.remove(call)
         self._granted[call] = None
         self._granting += count
         call.proposed = self.partition.tick()
-        grant = Grant(self.queue, request.worker, count, secret, request.lease_ms, self._run_max(call))
+        grant = Grant(
+            self.queue, request.worker, count, secret, self.with_grace(secret, request.lease_ms), self._run_max(call)
+        )
         self.outputs.submit(grant, partial(self._was_granted, call, grant))
+
+    def with_grace(self, secret: bytes, lease_ms: int) -> int:
+        """Return how long the lease with this secret is to last in the log, if `lease_ms` were requested."""
+        return min(lease_ms + GRACE_MS, LEASE_MS_MAX) if self.scope.has_grace(secret) else lease_ms
 
     def _was_granted(self, call: PendingReceive, grant: Grant, answer: QueueAnswer | RaftmqError) -> None:
         assert call not in self._pending

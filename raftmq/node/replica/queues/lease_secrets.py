@@ -35,10 +35,17 @@ class LeaseScope:
     """
 
     def __init__(self, cluster_id: str, queue: QueueId) -> None:
-        self._prefix = blake2b(f"{cluster_id}/{queue}".encode(), digest_size=SCOPE_BYTES).digest()
+        self._prefix, self._grace_prefix = (
+            blake2b(f"{cluster_id}/{queue}{suffix}".encode(), digest_size=SCOPE_BYTES).digest()
+            for suffix in ("", "/grace")
+        )
 
-    def new_secret(self, entropy: Callable[[int], bytes]) -> bytes:
-        return self._prefix + entropy(SECRET_BYTES - SCOPE_BYTES)
+    def new_secret(self, entropy: Callable[[int], bytes], *, has_grace: bool = False) -> bytes:
+        return (self._grace_prefix if has_grace else self._prefix) + entropy(SECRET_BYTES - SCOPE_BYTES)
+
+    def has_grace(self, secret: bytes) -> bool:
+        """Return whether the lease with this secret is longer than was requested (``lease_grace``)."""
+        return secret.startswith(self._grace_prefix)
 
     def without_foreign(self, leases: Leases, state: QueueGroup | None) -> Leases:
         """Return the `leases` of an acknowledge or reject request, with the invalid id NO_LEASE in place of each that
@@ -48,7 +55,8 @@ class LeaseScope:
         """
         checked: Leases = {}
         for (lease, secret), positions in leases.items():
-            is_own = secret.startswith(self._prefix) or (state is not None and _exists(state, LeaseId(lease), secret))
+            is_own = secret.startswith((self._prefix, self._grace_prefix))
+            is_own = is_own or (state is not None and _exists(state, LeaseId(lease), secret))
             checked.setdefault((lease if is_own else NO_LEASE, secret), []).extend(positions)
         return checked
 

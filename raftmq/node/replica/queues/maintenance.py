@@ -21,7 +21,7 @@ import structlog
 
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import GroupId, Offset, QueueId, Term
+from raftmq.common.ids import GroupId, NodeId, Offset, QueueId, Term
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
@@ -36,6 +36,7 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.queues.driver import QueueDriver
 from raftmq.node.replica.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.replica.queues.lease_grace import end_lapsed, is_excused
 from raftmq.node.replica.queues.read_ahead import WAITING_MAX
 from raftmq.node.replica.queues.record_cache import pack_held
 from raftmq.node.replica.replica import Replica
@@ -150,6 +151,8 @@ class QueueMaintenance:
             if not group.is_configured:
                 group.configure()
                 waits.append(0)
+            if (lapses_in_ms := end_lapsed(group, group.scope, self._is_excused)) is not None:
+                waits.append(lapses_in_ms)
             group.log_breaker()
             self._log_waiting(partition, machine, record)
         wanted = {record.id for record in topic.groups}
@@ -161,6 +164,9 @@ class QueueMaintenance:
         driver.leader.fire_timers(Now(*driver.stamp()))
         waits += [at - now for at, now in zip(machine.queues.due(), driver.stamp(), strict=True) if at is not None]
         return min(waits, default=None)
+
+    def _is_excused(self, holder: NodeId) -> bool:
+        return is_excused(self._replicas.heartbeats, self._replicas.me.node, self._queues.clock.tick(), holder)
 
     def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
         """Warn once that a queue group has stopped reading new records, because too many are blocked behind earlier

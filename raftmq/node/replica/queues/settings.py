@@ -5,7 +5,14 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from raftmq.core.metadata.feature_gates import DRAIN_SHARED, DUE_TIMES, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
+from raftmq.core.metadata.feature_gates import (
+    DRAIN_SHARED,
+    DUE_TIMES,
+    FIRST_DELIVERIES,
+    LEASE_GRACE,
+    QUEUE_RULES,
+    SWEEPS,
+)
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.settings import (
     DUE_RULES,
@@ -17,6 +24,7 @@ from raftmq.core.partition.queues.settings import (
     QueueSettings,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS
+from raftmq.settings import QueueSettings as GroupSettings
 
 
 class SettingsContext(NamedTuple):
@@ -41,6 +49,11 @@ class SettingsContext(NamedTuple):
         return self.cluster_version >= SWEEPS
 
     @property
+    def has_grace(self) -> bool:
+        """Whether every future leader will end a lease that has a grace period (``lease_grace``) on time."""
+        return self.cluster_version >= LEASE_GRACE
+
+    @property
     def rules(self) -> int:
         """The newest version of the queue state machine's behaviour (its feature level) that all nodes support.
         ``QueueSettings.rules`` lists the versions.
@@ -50,6 +63,11 @@ class SettingsContext(NamedTuple):
         if self.cluster_version >= FIRST_DELIVERIES:
             return TIMED_RULES
         return RULES if self.cluster_version >= QUEUE_RULES else 0
+
+
+def acks_are_awaited(settings: GroupSettings) -> bool:
+    """Return whether an acknowledgement may make other messages deliverable, or make room for new ones."""
+    return settings.ordered_by_key or settings.single_active_worker or bool(settings.depth)
 
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
