@@ -1,8 +1,9 @@
 """The thread that empties the database into segment files, and returns the space of removed entries.
 
-A *checkpoint* moves every long tail to its segment file, and then flushes RocksDB's memtable of payloads. The flush
-finds those payloads deleted and drops them. So a record is written twice, to the write-ahead log and to its segment,
-however much the disk already holds.
+A *checkpoint* moves every long tail to its segment file, and then flushes RocksDB's memtables. The flush finds those
+payloads deleted and drops them. So a record is written twice, to the write-ahead log and to its segment, however much
+the disk already holds. Flushing every column family also releases the write-ahead log, which the next open would
+otherwise replay with the GIL held.
 
 Entries that did reach RocksDB's files keep their space until a compaction. That concerns data from before cluster
 version 14, and a node whose checkpoints fell behind. This thread starts such compactions too.
@@ -36,6 +37,9 @@ RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR = 20.0, 10
 MIGRATION_STEP_BYTES, MIGRATION_STEPS = 256 * MIB, 20
 """A migration returns the space of the old copies after this many bytes or, if the database is large, in this many
 steps. This is the spare space that it needs."""
+
+_FLUSH_ORDER = (Family.PAYLOAD, *(family for family in Family if family is not Family.PAYLOAD))
+"""Payloads go first, because those that arrive between the move and their flush are written once more."""
 
 _log = structlog.get_logger(__name__)
 
@@ -155,7 +159,7 @@ class Checkpointer:
                     break
             if self._tails.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
                 self._flushed_at = self._tails.written_bytes
-                self._database.flush([Family.PAYLOAD])
+                self._database.flush(_FLUSH_ORDER)
         self._is_due, self._problem, self._tails.checkpoint_at = False, "", self._tails.written_bytes + self._interval
 
     def _move_tails(self) -> int:

@@ -102,6 +102,12 @@ def test_payloads_reach_their_segment_files_without_passing_through_the_files_of
     node.expect_whole()
 
 
+def test_a_checkpoint_releases_the_write_ahead_log_so_that_an_open_replays_little(node):
+    for _ in range(400):
+        node.fill([1], 1)
+        assert node.size("0*.log") < TUNING.checkpoint_bytes + MB // 4
+
+
 def test_quiet_logs_have_no_files_and_keep_no_space_of_a_busy_one(node):
     for generation in range(10, 110):
         node.append(generation, 2_000)
