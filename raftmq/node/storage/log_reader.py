@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry, crc32c
-from raftmq.node.io_interfaces import BatchRow, RowKind, StorageError
+from raftmq.node.io_interfaces import BatchRow, RowKind, StateKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
 from raftmq.node.storage.integrity_checks import checked, decode_entry, is_data_row
 from raftmq.node.storage.keys import (
@@ -55,7 +55,10 @@ class StoredLogs:
     def state(
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._database.cursor(Family.STATE, *state_range(generation, kind, begin, end))
+        # These rows are read once. In the block cache they would lie between the objects that are built from them,
+        # where the allocator cannot return their memory. A small state shares the cached block of its first row.
+        is_bulk = isinstance(kind, StateKind) and kind is not StateKind.APPLIED
+        rows = self._database.cursor(Family.STATE, *state_range(generation, kind, begin, end), is_bulk=is_bulk)
         # The cursor goes with its last reference. The garbage collector may end an abandoned snapshot transfer on a
         # thread that holds the database's lock, where ``release`` would wait forever.
         return ((state_suffix(key, generation, kind), value) for key, value in rows)

@@ -104,7 +104,8 @@ class TooManySkips(StorageError):
 
 class Cursor:
     """Iterates over the key-value pairs of one key range, forwards or backwards, as of the cursor's creation.
-    `skips_max` limits the deleted keys that one step may pass; 0 means no limit.
+    `skips_max` limits the deleted keys that one step may pass; 0 means no limit. A bulk scan adds nothing to the
+    block cache.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Cursor:
         *,
         backwards: bool = False,
         skips_max: int = 0,
+        is_bulk: bool = False,
     ) -> None:
         assert begin <= end, f"inverted range: {begin.hex()} .. {end.hex()}"
         self._gate = gate
@@ -125,6 +127,7 @@ class Cursor:
         self._options = ReadOptions()
         self._options.set_iterate_upper_bound(end)
         self._options.set_max_skippable_internal_keys(skips_max)
+        self._options.fill_cache(not is_bulk)  # type: ignore[call-arg]
         self._iterator: RdictIter | None = table.iter(self._options)
         self._target: bytes | None = begin
         """Where the next step seeks to, or None to advance one row. Seeking is deferred because it reads the value."""
@@ -403,10 +406,10 @@ class Database:
                     raise storage_error(f"a read of column family {family} failed", error) from error
         return values
 
-    def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
+    def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0, is_bulk: bool = False) -> Cursor:
         """Return a cursor over the current key-value pairs of a key range. The caller must pass it to ``release``."""
         with self._gate:
-            return self._cursor(family, begin, end, skips_max=skips_max)
+            return self._cursor(family, begin, end, skips_max=skips_max, is_bulk=is_bulk)
 
     @contextmanager
     def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
@@ -449,10 +452,19 @@ class Database:
                 self._cursors.discard(cursor)
 
     def _cursor(
-        self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False, skips_max: int = 0
+        self,
+        family: Family,
+        begin: bytes,
+        end: bytes,
+        *,
+        backwards: bool = False,
+        skips_max: int = 0,
+        is_bulk: bool = False,
     ) -> Cursor:
         self.check()
-        cursor = Cursor(self._gate, self._tables[family], begin, end, backwards=backwards, skips_max=skips_max)
+        cursor = Cursor(
+            self._gate, self._tables[family], begin, end, backwards=backwards, skips_max=skips_max, is_bulk=is_bulk
+        )
         self._cursors.add(cursor)
         return cursor
 

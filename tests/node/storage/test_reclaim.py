@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import LogIndex
-from raftmq.node.io_interfaces import StorageError
+from raftmq.node.io_interfaces import PutState, StateKind, StorageError
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, LogBuilder, drop, put, put_row
 from tests.support.storage.verify import flip
@@ -91,6 +91,19 @@ def test_what_is_in_memory_is_written_to_files_and_stays_readable(tmp_path: Path
         store.flush()
         assert store.unflushed_bytes < SIZE
         assert store.read_entries(GENERATION, LogIndex(1), LogIndex(ENTRIES), EVERYTHING) == log.entries
+    finally:
+        store.close()
+
+
+def test_loading_a_large_state_leaves_nothing_in_the_block_cache(tmp_path: Path) -> None:
+    store, kind = RocksStore(tmp_path / "data", node=NODE), StateKind.MESSAGE_ID_PAGE
+    try:
+        rows = [PutState(GENERATION, kind, b"%08d" % number, bytes(1_000)) for number in range(4_000)]
+        store.write([put_row(GROUP, GENERATION), *rows])
+        store.give_back()
+        before = store.memory_bytes
+        assert sum(1 for _ in store.state(GENERATION, kind)) == len(rows)
+        assert store.memory_bytes - before < 100_000
     finally:
         store.close()
 
