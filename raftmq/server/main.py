@@ -406,7 +406,7 @@ class Node:
         self._closers.push_async_callback(space.stop)
         await space.start()
         idle = IdleMemory(
-            lambda: database.memory_bytes, checkpointer.give_back, lambda: tails.total, tails.shrink, driver.fail
+            lambda: database.memory_bytes, checkpointer.give_back, (tails, node_core.queues.cache), driver.fail
         )
         self._closers.push_async_callback(idle.stop)
         idle.start()

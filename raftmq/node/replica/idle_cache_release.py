@@ -5,6 +5,7 @@ Otherwise the node would keep all of the following::
     RocksDB's memtables, up to 64 MB per column family     ──flushed to files
     RocksDB's block caches, up to 32 MB per column family  ──can be read again
     the newest entries, for followers and consumers        ──all but half a MB can be read from disk
+    decoded batches, for queue groups                      ──the same
     freed memory that the allocator has kept               ──returned to the system
 
 Memory is released once after each period of load, when RocksDB's memory use has hardly changed for ``QUIET_LOOKS``
@@ -16,7 +17,8 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import structlog
 
@@ -29,7 +31,7 @@ QUIET_BYTES = 1024 * 1024
 WORTH_BYTES = 8 * 1024 * 1024
 """Memory is not released if less than this amount is in use."""
 KEPT_BYTES = 512 * 1024
-"""Size of the newest entries that stay in the entry cache."""
+"""Size of what stays in each cache."""
 
 _M_ARENA_MAX = -8  # from malloc.h
 
@@ -56,26 +58,35 @@ def trim_allocator() -> None:
         trim(0)
 
 
+class Cache(Protocol):
+    """A cache whose content can be read again from disk."""
+
+    @property
+    def total(self) -> int:
+        """Its size in bytes."""
+
+    def shrink(self, size: int, /) -> None:
+        """Evict items until at most `size` bytes are left."""
+
+
 class IdleMemory:
     """A background task that releases memory when the node is idle.
 
     `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
-    thread. `cached` returns the size of the entries in memory, and `evict` reduces them to the given size. `failed` is
-    called if the disk fails.
+    thread. `caches` must include every large cache, even one that expires by itself, because what is freed after a
+    release stays with the allocator. `failed` is called if the disk fails.
     """
 
     def __init__(
         self,
         unwritten: Callable[[], int],
         flush: Callable[[], None],
-        cached: Callable[[], int],
-        evict: Callable[[int], None],
+        caches: Sequence[Cache],
         failed: Callable[[StorageError], None],
     ) -> None:
         self._unwritten = unwritten
         self._flush = flush
-        self._cached = cached
-        self._evict = evict
+        self._caches = caches
         self._failed = failed
         self._last = 0
         self._quiet = 0
@@ -95,11 +106,12 @@ class IdleMemory:
         held = self._unwritten()
         self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES else 0
         self._last = held
-        return self._quiet >= QUIET_LOOKS and max(held, self._cached()) > WORTH_BYTES
+        return self._quiet >= QUIET_LOOKS and max(held, sum(cache.total for cache in self._caches)) > WORTH_BYTES
 
     async def release(self) -> None:
-        """Evict cached entries, flush RocksDB and trim the allocator."""
-        self._evict(KEPT_BYTES)
+        """Shrink the caches, flush RocksDB and trim the allocator."""
+        for cache in self._caches:
+            cache.shrink(KEPT_BYTES)
         work = asyncio.ensure_future(asyncio.to_thread(self._write_and_trim))
         try:
             await asyncio.shield(work)

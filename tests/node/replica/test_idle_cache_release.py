@@ -21,7 +21,7 @@ class Held:
         self.flushes = 0
         self.failures: list[StorageError] = []
         self.error: StorageError | None = None
-        self.idle = IdleMemory(lambda: self.tables, self.flush, lambda: self.entries, self.evict, self.failures.append)
+        self.idle = IdleMemory(lambda: self.tables, self.flush, [self], self.failures.append)
 
     def flush(self) -> None:
         if self.error is not None:
@@ -29,7 +29,11 @@ class Held:
         self.flushes += 1
         self.tables = 0
 
-    def evict(self, most: int) -> None:
+    @property
+    def total(self) -> int:
+        return self.entries
+
+    def shrink(self, most: int) -> None:
         self.entries = min(self.entries, most)
 
     def looks(self, count: int) -> list[bool]:

@@ -33,7 +33,7 @@ def queue() -> Iterator[Queue]:
     with formed(Queue()) as cluster:
         cluster.form(retention_bytes=0)
         for number in cluster.nodes:
-            cluster.node_core(number).queues._cache.size_max = 8 * MIB
+            cluster.node_core(number).queues.cache.size_max = 8 * MIB
         yield cluster
 
 

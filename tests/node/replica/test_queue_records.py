@@ -109,7 +109,7 @@ async def test_what_is_asked_for_is_there_however_large_a_backlog_is_once_it_is_
         assert found is not None
         assert (found.base_offset, len(found.records), found.is_readable) == (each.base_offset, each.count, True)
         assert records.known(Offset(each.base_offset + each.count - 1)) is found, "it is in memory for whoever is next"
-        assert cache.size <= max(MOST, found.memory)
+        assert cache.total <= max(MOST, found.memory)
 
 
 async def test_partitions_share_what_may_be_in_memory_and_nobody_keeps_what_is_not_used() -> None:
@@ -127,10 +127,13 @@ async def test_partitions_share_what_may_be_in_memory_and_nobody_keeps_what_is_n
     await second.at(Offset(0))
     assert first.known(Offset(0)) is None
     assert second.known(Offset(0)) is not None
+    cache.shrink(cache.total - 1)
+    assert second.known(Offset(0)) is None
+    await second.at(Offset(0))
     clock.advance(IDLE_S + 1)
     cache.expire()
     assert second.known(Offset(0)) is None
-    assert cache.size == 0
+    assert cache.total == 0
 
 
 async def test_what_is_put_aside_and_trimmed_while_it_is_read_is_there_all_the_same() -> None:
@@ -207,7 +210,7 @@ async def test_who_wants_a_record_here_and_there_does_not_have_a_mebibyte_decode
     for offset in range(0, 1_000_000, 100_000):
         assert await records.at(Offset(offset + 5)) is not None
     assert asked == [1] * 10
-    assert cache.size < 100 * (len(batch.records) + RECORD_BYTES)
+    assert cache.total < 100 * (len(batch.records) + RECORD_BYTES)
     for offset in range(10, 5_000, 50):
         assert await records.at(Offset(offset)) is not None
     assert asked[10:] == [READ_BYTES], "who goes on, or nearly, has what follows read at once"

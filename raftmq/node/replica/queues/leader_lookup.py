@@ -41,7 +41,7 @@ class LocalQueues:
         self.clock = clock
         self._entropy = entropy
         self._settings_context = settings_context
-        self._cache = RecordCache(cache_bytes)
+        self.cache = RecordCache(cache_bytes)
         self._leaders: dict[GroupId, QueueLeader] = {}
         self.on_parked: OnParked = lambda *_: None
         """The callback for new dead letters. It must be set before the first call."""
@@ -75,7 +75,7 @@ class LocalQueues:
             if leader is not None:
                 leader.close()
             leader = self._leaders[partition] = QueueLeader(
-                replica, self._partitions, self.clock, self._cache, self._entropy,
+                replica, self._partitions, self.clock, self.cache, self._entropy,
                 partial(self._settings_context, partition), self.on_parked, self._leaders.pop,
             )  # fmt: skip
         return leader
@@ -89,4 +89,4 @@ class LocalQueues:
 
     def expire(self) -> None:
         """Evict the cached records that have not been used for a while. Call this periodically."""
-        self._cache.expire()
+        self.cache.expire()

@@ -116,7 +116,7 @@ class RecordCache:
 
     def __init__(self, size_max: int = CACHE_BYTES) -> None:
         self.size_max = size_max
-        self.size = 0
+        self.total = 0
         self._used: OrderedDict[tuple[Records, Offset], tuple[int, float]] = OrderedDict()
         """The size of each batch and the loop time of its last use, least recently used first."""
 
@@ -125,8 +125,8 @@ class RecordCache:
         key = (records, batch.base_offset)
         size, _ = self._used.pop(key, (0, 0.0))
         self._used[key] = batch.memory, asyncio.get_running_loop().time()
-        self.size += batch.memory - size
-        while self.size > self.size_max and len(self._used) > 1:
+        self.total += batch.memory - size
+        while self.total > self.size_max and len(self._used) > 1:
             self._drop_oldest()
 
     def expire(self) -> None:
@@ -135,9 +135,14 @@ class RecordCache:
         while self._used and next(iter(self._used.values()))[1] < long_ago:
             self._drop_oldest()
 
+    def shrink(self, size: int) -> None:
+        """Evict the least recently used batches until at most `size` bytes are left."""
+        while self.total > size:
+            self._drop_oldest()
+
     def _drop_oldest(self) -> None:
         (records, base), (size, _) = self._used.popitem(last=False)
-        self.size -= size
+        self.total -= size
         records.drop(base)
 
 
