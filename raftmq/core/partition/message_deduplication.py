@@ -30,6 +30,7 @@ In a partition with paged state, only the newest ids are objects with a row each
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain, takewhile
@@ -122,24 +123,33 @@ class NamedBatch:
         return from_message(cls, message, number=number, crc=message.crc32c)
 
 
-def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
-    """Return the earlier batch `known` after verifying that `batch`, which reuses its message id, is a retry of it.
+class _MessageIds(ABC):
+    """The ids in a deduplication window, as a replica or as the leader sees them."""
 
-    Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
-    """
-    if (known.count, known.crc) != (batch.count, batch.crc):
-        raise InvalidArgument(
-            f"message id {batch.message_id!r} was already used for a different batch: that one had {known.count} "
-            f"records with CRC-32C {known.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
-            field="message_id",
-        )
-    return known
+    @abstractmethod
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """Return the first batch with this message id, or None if the window has none at the time `log_tick`."""
+
+    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+        """Return the earlier batch that `batch` is a retry of, or None if its message id is new. `log_tick` is that of
+        the entry that carries the batch.
+
+        Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
+        """
+        known = self.original(batch.message_id, log_tick)
+        if known is not None and (known.count, known.crc) != (batch.count, batch.crc):
+            raise InvalidArgument(
+                f"message id {batch.message_id!r} was already used for a different batch: that one had {known.count} "
+                f"records with CRC-32C {known.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
+                field="message_id",
+            )
+        return known
 
 
 _UNPAGED_ID_BYTES = 450
 
 
-class MessageIdTable:
+class MessageIdTable(_MessageIds):
     """The message ids that a partition remembers for deduplication, as of the last applied entry.
 
     Ids leave the window in order of number. A page is dropped only when all its ids have left, so finding an id does
@@ -186,19 +196,7 @@ class MessageIdTable:
             return NamedBatch(found[0], message_id, *found[1])
         return known
 
-    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Return the earlier batch that `batch` duplicates by message id, or None if the deduplication window has none
-        at the time `log_tick`.
-
-        Raises InvalidArgument if the two batches differ.
-        """
-        known = self.original(batch.message_id, log_tick)
-        return None if known is None else same_batch(known, batch)
-
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """Return the first batch with this message id, or None if there is none in the deduplication window at the time
-        `log_tick`.
-        """
         known = self.get(message_id)
         return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
 
@@ -277,7 +275,7 @@ class MessageIdTable:
         return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
 
 
-class MessageIdOverlay:
+class MessageIdOverlay(_MessageIds):
     """The leader's view of the message ids to deduplicate: the applied `table`, plus the ids and window changes that
     the leader has proposed in its term but not applied yet.
 
@@ -305,19 +303,7 @@ class MessageIdOverlay:
         """The deduplication window that will be in force once all proposed entries are applied."""
         return self._table.window if self._window is None else self._window
 
-    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Return the applied or proposed batch that `batch` duplicates by message id, or None if there is none. Raises
-        InvalidArgument if the two batches have different content.
-
-        `log_tick` is that of the entry that will carry the batch.
-        """
-        known = self.original(batch.message_id, log_tick)
-        return None if known is None else same_batch(known, batch)
-
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """Return the first applied or proposed batch with this message id, or None if the deduplication window has none
-        at the time `log_tick`.
-        """
         known = self._batches.get(message_id) or self._table.get(message_id)
         is_known = known is not None and self._counts(known, log_tick) and not self._table.is_purged(known)
         return known if is_known else None

@@ -276,7 +276,7 @@ class PartitionReader:
         known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began, aborted = known.began, known.aborted
         if offset >= end:
-            return _Part([], offset)
+            return _Part([], offset, began, aborted)
         if offset >= replica.compaction_state.readable_before:
             held = replica.tail.batches(offset, end, max_bytes)
             if held is not None:
@@ -396,9 +396,9 @@ class _Part:
 
     batches: list[BatchRow]
     next_offset: Offset
-    began: Offset | None = None
+    began: Offset | None
     """The first offset that ever belonged to a transaction, if any. See ``Transactions.began``."""
-    known: AbortedHistory | None = None
+    known: AbortedHistory
     """The partition's aborted transactions. See ``Transactions.aborted``."""
 
     @classmethod
@@ -408,7 +408,7 @@ class _Part:
 
     def aborted(self) -> Sequence[Aborted]:
         """Return the aborted transactions that may have records in these batches."""
-        if not self.batches or self.known is None or self.began is None or self.next_offset <= self.began:
+        if not self.batches or self.began is None or self.next_offset <= self.began:
             return ()
         return self.known.between(self.batches[0].base_offset, self.next_offset)
 

@@ -324,7 +324,7 @@ class _MovedRecords:
         if entry.next_offset <= self.before:
             return True
         header = types_pb2.BatchHeader.FromString(entry.inline)
-        if self._counts(header, entry.base_offset):
+        if self._filter.passes(header, entry.base_offset):
             try:
                 record_set, raw = open_record_set(header, entry.payload)
             except RaftmqError:  # keep the batch as its producer sent it
@@ -334,12 +334,6 @@ class _MovedRecords:
                 return self._take(entry.wall_ms, record_set.records, decode_keys(record_set, raw), offsets)
         self.before = entry.next_offset
         return True
-
-    def _counts(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
-        """Return whether compaction keeps the batch's records, which it does unless the batch is a transaction marker
-        or was aborted. No transaction up to this point of the log is still open.
-        """
-        return self._filter.passes(header, offset)
 
     def _take(
         self, wall_ms: int, records: Sequence[types_pb2.Record], keys: Sequence[bytes | None], offsets: Sequence[int]
