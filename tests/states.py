@@ -16,7 +16,7 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition.message_id_pages import IdPages
-from raftmq.core.partition.producer_state import BatchMetadata
+from raftmq.core.partition.producer_state import BatchMetadata, ProducerTable
 from raftmq.core.partition.queues.dead_letters import Parked
 from raftmq.core.partition.queues.delivery_index import Dispatch, Line, OffsetsByHash, Schedule
 from raftmq.core.partition.queues.delivery_state import QueueGroup
@@ -26,6 +26,7 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.record_state import Column, ProcessedKeys, Records
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.partition.transactions import AbortedHistory
 from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.node.io_interfaces import StateKind
@@ -33,7 +34,7 @@ from raftmq.node.io_interfaces import StateKind
 Machine = TypeVar("Machine", bound=LogMachine)
 
 _CACHES: dict[type, set[str]] = {
-    PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "prioritized_below"},
+    PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "prioritized_below", "is_busy"},
     BatchMetadata: {"encoded"},
     GroupsMachine: {"_dirty", "_dirty_offsets", "_dirty_producers", "_taken_index"},
     TransactionsMachine: {"_dirty", "_taken_index"},
@@ -54,10 +55,16 @@ _VIEWS: dict[type, Callable[[Any], object]] = {
     Parked: lambda parked: {offset: parked.get(offset) for offset in parked.offsets},
     HeldRecords: lambda held: (held.offsets, held.bytes, held.paged_below, held._sizes, sorted(held.all_rows())),
     IdPages: lambda pages: (pages.first, pages.end, pages._pages),
+    ProducerTable: lambda table: (table.expiry_ms, dict(table)),
+    AbortedHistory: list,
     Schedule: lambda schedule: schedule.late,
     OffsetsByHash: lambda lines: {
         **vars(lines),
-        "_lines": {key: list(line) if isinstance(line, Line) else [line] for key, line in lines._lines.items()},
+        "_packed": None,
+        "_lines": {
+            key: list(line) if isinstance(line, Line) else [line]
+            for key, line in (*lines._lines.items(), *lines._packed.items())
+        },
     },
     Counter: lambda counts: {key: count for key, count in counts.items() if count},
 }

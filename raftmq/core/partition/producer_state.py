@@ -23,7 +23,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
+from functools import lru_cache
+from heapq import heappop, heappush, merge, nsmallest
+from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Protocol
 
 from raftmq.common.frozen_dataclass import frozen
@@ -50,7 +52,11 @@ EXPIRED_MAX = 1_024
 """In a partition with paged state, an entry stops removing expired producers at this number, after those with the same
 log tick. The rest counts as expired meanwhile. Never change it: all replicas must stop at the same producer.
 """
-_PRODUCER_BYTES, _BATCH_BYTES = 300, 350
+PACKED_AFTER_MS = 60_000
+"""A producer is kept in its stored form after this much log time without a batch."""
+_AT_ONCE = 256
+"""The number of producers that one step packs or loads."""
+_PRODUCER_BYTES, _BATCH_BYTES, _PACKED_BYTES = 300, 350, 130
 
 
 class SentBatch(Protocol):
@@ -334,6 +340,17 @@ def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = F
     return is_new_epoch or state.transaction is None
 
 
+def needs_marker(state: ProducerState | None, epoch: int, *, is_new_epoch: bool, number: int, is_demoted: bool) -> bool:
+    """Return whether the partition must append a transaction marker, which is described as for `knows_end`.
+
+    A demoted partition appends one only for an open transaction. It accepts no more batches of any other, and the
+    marker would take an offset that belongs to the mirror's source.
+    """
+    if is_demoted and (state is None or state.transaction is None):
+        return False
+    return not knows_end(state, epoch, is_new_epoch=is_new_epoch, number=number)
+
+
 def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
@@ -355,46 +372,81 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     )
 
 
+_unpacked = lru_cache(maxsize=32)(ProducerState.decode)
+"""A returning producer is looked up several times before its batch is applied."""
+
+
+def _log_tick_of(row: bytes) -> int:
+    return storage_pb2.ProducerRow.FromString(row).log_tick
+
+
 class ProducerTable:
     """The applied state of a partition's idempotent producers. Each expires `expiry_ms` after its last batch, measured
     on the monotonic clock that log entries carry.
 
     The number of producers is not capped, because forgetting one early could store its retry twice. Instead, a leader
     at its memory limit rejects new producers.
+
+    Most producers of a large table have ended long ago. So one that is idle and has no open transaction is *packed*: it
+    is kept as its stored row, which is three to ten times smaller. That changes no decision and no row.
     """
 
     def __init__(self, expiry_ms: int = EXPIRY_MS, rows: Iterable[tuple[ProducerId, ProducerState]] = ()) -> None:
         assert expiry_ms > 0
         self.expiry_ms = expiry_ms
-        # Invariant: in order of last use, which is the order of expiry, since log ticks never fall.
+        self.due_tick = 0
+        """Before this log tick, `expire` has nothing to do."""
+        # Invariant: both are in order of last use, which is the order of expiry, since log ticks never fall. Only
+        # producers with an open transaction can be older than a packed one.
+        self._packed: dict[ProducerId, bytes] = {}
         self._states = dict(sorted(rows, key=lambda row: (row[1].log_tick, row[0])))
-        self._loaded: list[tuple[int, ProducerId, ProducerState]] = []
+        self._packed_bytes = 0
+        self._loaded: list[tuple[int, ProducerId, bytes | ProducerState]] = []
         """A heap of the producers that are being loaded, by log tick."""
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate, which takes the least recently used producer as typical."""
+        """An estimate, which takes the least recently used of the unpacked producers as typical of them."""
         oldest = next(iter(self._states.values()), None)
-        return 0 if oldest is None else len(self._states) * (_PRODUCER_BYTES + _BATCH_BYTES * len(oldest.batches))
+        each = 0 if oldest is None else _PRODUCER_BYTES + _BATCH_BYTES * len(oldest.batches)
+        return len(self._states) * each + len(self._packed) * _PACKED_BYTES + self._packed_bytes
 
-    def load(self, producer_id: ProducerId, state: ProducerState) -> None:
-        """Restore a stored producer. Exhaust `finish_loading` after the last."""
-        heappush(self._loaded, (state.log_tick, producer_id, state))
+    @property
+    def has_open_transaction(self) -> bool:
+        return any(state.transaction is not None for state in self._states.values())
+
+    def load(self, producer_id: ProducerId, row: bytes) -> ProducerState | None:
+        """Restore a stored producer, and return its state if it has an open transaction. Exhaust `finish_loading` after
+        the last. Raises DecodeError.
+        """
+        message = storage_pb2.ProducerRow.FromString(row)
+        state = ProducerState.decode(row) if message.in_transaction else None
+        heappush(self._loaded, (message.log_tick, producer_id, state or row))
+        return state
 
     def finish_loading(self) -> Iterator[None]:
         """Put the loaded producers in order of expiry, yielding after each slice of work."""
         while self._loaded:
-            for _ in range(min(len(self._loaded), 256)):
-                _, producer_id, state = heappop(self._loaded)
-                self._states[producer_id] = state
+            for _ in range(min(len(self._loaded), _AT_ONCE)):
+                _, producer_id, loaded = heappop(self._loaded)
+                if isinstance(loaded, bytes):
+                    self._put_packed(producer_id, loaded)
+                else:
+                    self._states[producer_id] = loaded
             yield
 
     def __len__(self) -> int:
-        return len(self._states)
+        return len(self._packed) + len(self._states)
 
     def __iter__(self) -> Iterator[tuple[ProducerId, ProducerState]]:
-        """Iterate over the producers and their states, least recently used first."""
-        return iter(self._states.items())
+        """Iterate over the producers and their states, least recently used first. This decodes every packed one."""
+        packed = ((producer_id, ProducerState.decode(row)) for producer_id, row in self._packed.items())
+        return merge(packed, self._states.items(), key=lambda item: item[1].log_tick)
+
+    def following(self, after: int, most: int) -> list[tuple[ProducerId, ProducerState]]:
+        """Return up to `most` producers with an id above `after`, in order of id."""
+        ids = nsmallest(most, filter(after.__lt__, chain(self._packed, self._states)))
+        return [(one, self._states.get(one) or ProducerState.decode(self._packed[one])) for one in ids]
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
         """Return whether the producer has expired. It never does during an open transaction, because the commit or
@@ -404,7 +456,7 @@ class ProducerTable:
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
         """Return the producer's state, or None if it is unknown or has expired by the time `log_tick`."""
-        state = self._states.get(producer_id)
+        state = self._states.get(producer_id) or self.stored(producer_id)
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
@@ -416,32 +468,60 @@ class ProducerTable:
 
     def put(self, producer_id: ProducerId, state: ProducerState) -> None:
         """Set a producer's state, and mark it as the most recently used."""
-        self._states.pop(producer_id, None)
+        if self._states.pop(producer_id, None) is None:
+            self._remove(producer_id)
         self._states[producer_id] = state
 
     def stored(self, producer_id: ProducerId) -> ProducerState | None:
         """Return the producer's state, even if it has expired and awaits its removal."""
-        return self._states.get(producer_id)
+        row = self._packed.get(producer_id)
+        return self._states.get(producer_id) if row is None else _unpacked(row)
 
     def has_expired(self, log_tick: int) -> bool:
-        """Return whether `expire` would remove a producer at the time `log_tick`."""
-        oldest = next((state for state in self._states.values() if state.transaction is None), None)
-        return oldest is not None and self.is_expired(oldest, log_tick)
+        """Return whether `expire` would remove or pack a producer at the time `log_tick`."""
+        return self._next_due(log_tick) <= log_tick
 
     def expire(self, log_tick: int, is_limited: bool = False) -> list[ProducerId]:
-        """Remove and return the producers that have expired by the time `log_tick`, or about `EXPIRED_MAX` of them."""
+        """Remove and return the producers that have expired by the time `log_tick`, or about `EXPIRED_MAX` of them.
+        Also pack some of the idle ones.
+        """
         expired: list[ProducerId] = []
         until = log_tick - self.expiry_ms
-        for producer_id, state in self._states.items():
-            if state.log_tick > until:
+        for producer_id, used in chain(self._packed_ticks(), self._unpacked_ticks()):
+            if used > until:
                 break
-            if state.transaction is None:
-                expired.append(producer_id)
-                if is_limited and len(expired) == EXPIRED_MAX:
-                    until = state.log_tick
+            expired.append(producer_id)
+            if is_limited and len(expired) == EXPIRED_MAX:
+                until = used
         for producer_id in expired:
-            del self._states[producer_id]
+            self._remove(producer_id)
+        idle = takewhile(lambda item: log_tick - item[1] >= PACKED_AFTER_MS, self._unpacked_ticks())
+        for producer_id, _ in list(islice(idle, _AT_ONCE)):
+            self._put_packed(producer_id, self._states.pop(producer_id).encode())
+        self.due_tick = self._next_due(log_tick)
         return expired
+
+    def _next_due(self, log_tick: int) -> int:
+        """Return when `expire` next has work, at the earliest, given that no producer is put before `log_tick`."""
+        packed, unpacked = (
+            next((used for _, used in ticks), log_tick) for ticks in (self._packed_ticks(), self._unpacked_ticks())
+        )
+        return min(packed + self.expiry_ms, unpacked + min(self.expiry_ms, PACKED_AFTER_MS))
+
+    def _packed_ticks(self) -> Iterator[tuple[ProducerId, int]]:
+        return ((producer_id, _log_tick_of(row)) for producer_id, row in self._packed.items())
+
+    def _unpacked_ticks(self) -> Iterator[tuple[ProducerId, int]]:
+        """Yield the unpacked producers that may expire, each with the log tick of its last batch, oldest first."""
+        return ((one, state.log_tick) for one, state in self._states.items() if state.transaction is None)
+
+    def _put_packed(self, producer_id: ProducerId, row: bytes) -> None:
+        self._packed[producer_id] = row
+        self._packed_bytes += len(row)
+
+    def _remove(self, producer_id: ProducerId) -> None:
+        self._states.pop(producer_id, None)
+        self._packed_bytes -= len(self._packed.pop(producer_id, b""))
 
 
 class ProducerOverlay:

@@ -30,7 +30,6 @@ from raftmq.core.partition.producer_state import (
     APPEND,
     EXPIRY_MS,
     LogPosition,
-    ProducerState,
     ProducerTable,
     advance,
     ended,
@@ -74,6 +73,11 @@ _UNREADABLE_HEADER = "holds a batch whose header cannot be read"
 ID_PAGES_MAX = 8
 """The number of pages of message ids that one ``PageCommand`` fills. Never change it: all replicas must stop at the
 same id.
+"""
+
+TRIMMED_MAX = 2_048
+"""The number of aborted transactions, and of each group's records with a key, lane or priority, that a leader lets one
+trim remove.
 """
 
 StateRow = tuple[StateKind, bytes, bytes | None]
@@ -181,9 +185,9 @@ class PartitionMachine(StateMachine):
             elif kind is StateKind.MESSAGE_ID_PAGE:
                 self.message_ids.pages.load(key, value)
             elif kind is StateKind.PRODUCER:
-                producer_id, state = ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)
-                self.producers.load(producer_id, state)
-                self.transactions.load_producer(producer_id, state)
+                producer_id = ProducerId(*_PRODUCER_KEY.unpack(key))
+                if (state := self.producers.load(producer_id, value)) is not None:
+                    self.transactions.load_producer(producer_id, state)
             elif kind is StateKind.ABORTED:
                 self.transactions.load_aborted(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
             else:
@@ -203,6 +207,8 @@ class PartitionMachine(StateMachine):
         """
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         self._check(entry)
+        while self.is_busy:
+            self.work()
         answers: tuple[QueueAnswer, ...] = ()
         match entry.kind:
             case EntryKind.DATA:
@@ -212,7 +218,8 @@ class PartitionMachine(StateMachine):
             case EntryKind.NOOP | EntryKind.MEMBERSHIP:
                 self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
         # Nothing below can fail.
-        self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
+        if entry.log_tick >= self.producers.due_tick:
+            self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
         if self.message_ids.total:
             self._forget_ids(entry.log_tick)
         self.applied_index = entry.index
@@ -220,6 +227,9 @@ class PartitionMachine(StateMachine):
         self.log_tick = entry.log_tick
         self.wall_ms = WallMs(entry.wall_ms)
         return answers
+
+    def work(self) -> None:
+        self.is_busy = self.queues.reindex_slice()
 
     def take_ranges(self) -> list[KeyRange]:
         return self.message_ids.pages.take_ranges() + self.queues.take_ranges()
@@ -493,6 +503,7 @@ class PartitionMachine(StateMachine):
             for op, answer in zip(command.ops, answers, strict=True):
                 if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, Sought):
                     self.message_ids.purged_below = max(self.message_ids.purged_below, answer.offset)
+            self.work()
             return answers
         self.queues.pass_time(now)
         match command:
@@ -505,7 +516,7 @@ class PartitionMachine(StateMachine):
                 self._forget_ids(entry.log_tick)
                 self.message_ids.set_window(window, entry.log_tick)
             case commands.PageCommand():
-                self.is_paged = True
+                self.is_paged = self.is_busy = True
                 self._page_ids(ID_PAGES_MAX)
                 self.queues.page()
             case commands.FenceMirrorCommand(epoch):
@@ -523,6 +534,10 @@ class PartitionMachine(StateMachine):
         stable = self.last_stable_offset
         return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
 
+    def trim_step(self, wanted: Offset) -> Offset:
+        """Return how far one trim should go towards the offset `wanted`, so that applying it takes little time."""
+        return min(self.queues.trim_step(wanted, TRIMMED_MAX), self.transactions.aborted.step(wanted, TRIMMED_MAX))
+
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
         or a record that a work queue or an open transaction still needs.
@@ -534,6 +549,8 @@ class PartitionMachine(StateMachine):
         if start >= wanted and asked <= stable:  # otherwise earlier entries still hold readable records
             self.raft_start = max(self.raft_start, index)
         self._forget_aborted(self.log_start_offset)
+        # This may be one of many steps (`trim_step`), whose rows must not pile up.
+        self.is_busy = not makes_room and (bool(self._dirty_aborted) or not self.queues.skips_in_bulk)
 
     def _forget_aborted(self, below: Offset) -> None:
         for gone in self.transactions.forget(below):

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from operator import attrgetter
 from typing import Protocol
 
@@ -77,13 +78,15 @@ class AbortedHistory:
         self._aborted: list[Aborted] = []
         self._floors: list[Offset] = []
         """For each transaction, the lowest first offset of it and all later ones. So this list is ascending."""
+        self._first = 0
+        """Where this history begins in both lists, which it shares with the one that it was split from."""
 
     def __iter__(self) -> Iterator[Aborted]:
-        return iter(self._aborted)
+        return islice(self._aborted, self._first, None)
 
     @property
     def memory_bytes(self) -> int:
-        return len(self._aborted) * _ABORTED_BYTES
+        return (len(self._aborted) - self._first) * _ABORTED_BYTES
 
     def append(self, aborted: Aborted) -> None:
         overlapped = bisect_right(self._floors, aborted.first_offset)
@@ -91,18 +94,33 @@ class AbortedHistory:
         self._floors[overlapped:] = [aborted.first_offset] * (len(self._aborted) - overlapped)
 
     def split(self, offset: Offset) -> tuple[list[Aborted], AbortedHistory]:
-        """Return the transactions that ended before `offset`, and a history of the others. This one is not changed."""
-        count = bisect_left(self._aborted, offset, key=_END)
-        if not count:
+        """Return the transactions that ended before `offset`, and a history of the others. This one loses nothing.
+
+        The lists are copied only once half of them is gone, so a trim does not take time for what it leaves.
+        """
+        first = self._position(offset)
+        if first == self._first:
             return [], self
         rest = AbortedHistory()
-        rest._aborted, rest._floors = self._aborted[count:], self._floors[count:]
-        return self._aborted[:count], rest
+        if 2 * first < len(self._aborted):
+            rest._aborted, rest._floors, rest._first = self._aborted, self._floors, first
+        else:
+            rest._aborted, rest._floors = self._aborted[first:], self._floors[first:]
+        return self._aborted[self._first : first], rest
+
+    def step(self, wanted: Offset, most: int) -> Offset:
+        """Return the highest offset up to `wanted` before which at most `most` transactions ended."""
+        following = self._first + most
+        return min(wanted, self._aborted[following].marker) if following < len(self._aborted) else wanted
 
     def between(self, first: Offset, end: Offset) -> list[Aborted]:
         """Return the transactions that may have records in [first, end), sorted by first offset."""
-        found = self._aborted[bisect_left(self._aborted, first, key=_END) : bisect_left(self._floors, end)]
+        found = self._aborted[self._position(first) : bisect_left(self._floors, end)]
         return sorted((one for one in found if one.first_offset < end), key=attrgetter("first_offset"))
+
+    def _position(self, offset: Offset) -> int:
+        """Return the position of the first transaction that did not end before `offset`."""
+        return bisect_left(self._aborted, offset, self._first, key=_END)
 
 
 class BatchFilter:

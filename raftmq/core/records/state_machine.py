@@ -116,9 +116,6 @@ class StateMachine:
     thread-safe.
     """
 
-    compaction_target: object | None = None
-    """Only a partition of records can have one."""
-
     def __init__(self) -> None:
         self.applied_index = LogIndex(0)
         self.next_offset = Offset(0)
@@ -130,6 +127,10 @@ class StateMachine:
         """Milliseconds during which the group has had a leader so far."""
         self.wall_ms = WallMs(0)
         """The newest wall-clock time stamp."""
+        self.is_busy = False
+        """Whether the last entry was expensive, or has left work behind. The caller should then let other tasks run,
+        and call `work` until this is false. That is optional: the next entry first does whatever is left.
+        """
         self._loaded: list[tuple[StateKind, bytes, bytes]] = []
 
     @property
@@ -141,6 +142,10 @@ class StateMachine:
     def whole_from(self) -> Offset:
         """The offset from which the log has every record. Retention or log compaction may have removed earlier ones."""
         return self.log_start_offset
+
+    def work(self) -> None:
+        """Do a slice of the work that the last entry has left, and update `is_busy`. No row depends on that work."""
+        self.is_busy = False
 
     def take_ranges(self) -> list[KeyRange]:
         """Return large ranges of rows that were deleted, which the next ``take_rows`` then leaves out. They must be

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import partial
-from heapq import nsmallest
 from typing import Any, Self
 
 from raftmq.common.frozen_dataclass import frozen
@@ -291,7 +290,7 @@ class _Page:
         behind = self.producer if partition == self.partition else 0
         known = machine.producers
         if not self.only:
-            return nsmallest(self.size + 1, (item for item in known if item[0] > behind), key=lambda item: item[0])
+            return known.following(behind, self.size + 1)
         state = known.get(self.only, machine.log_tick)
         return [(self.only, state)] if state is not None and self.only > behind else []
 

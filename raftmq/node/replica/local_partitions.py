@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from raftmq.common.ids import GroupId, NodeId, Offset, ProducerId, QueueId, ReplicaId, Term, Tick
-from raftmq.core.partition.producer_state import knows_end
+from raftmq.core.partition.producer_state import needs_marker
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import Role
@@ -323,11 +323,9 @@ class LocalPartitions(PartitionReader):
             await self.barrier(group_id, deadline - now)
             machine = self._led(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
-            known = machine.producers.get(end.producer_id, machine.log_tick)
-            if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
+            known, demoted = machine.producers.get(end.producer_id, machine.log_tick), machine.mirror.is_demoted
+            if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=demoted):
                 return
-            if machine.mirror.is_demoted and (known is None or known.transaction is None):
-                return  # the transaction has nothing in this partition, which accepts no more of it
             await asyncio.sleep(ROOM_LOOK_MS / 1000)
         raise DeadlineExceeded("the end of the transaction was not committed in time")
 
@@ -338,7 +336,7 @@ class LocalPartitions(PartitionReader):
         partition's new bounds. Nothing changes if the log already begins there or later.
 
         Raises OffsetOutOfRange for an offset above the high watermark, PreconditionFailed where queue groups keep the
-        records, and DeadlineExceeded; ready messages may be skipped already then.
+        records, and DeadlineExceeded; some of the records may be deleted already then.
         """
         deadline = Tick(self._clock.tick() + timeout_ms)
         bounds = await self.bounds(group_id, timeout_ms)
@@ -349,8 +347,8 @@ class LocalPartitions(PartitionReader):
             now = self._clock.tick()
             if now >= deadline:
                 raise DeadlineExceeded(
-                    "the records cannot be deleted yet, because work queues (queue groups) are still saving copies of "
-                    "their in-flight messages: try again"
+                    "the records are not all deleted yet, because work queues (queue groups) are still saving copies "
+                    "of their in-flight messages or discarding the others: try again"
                 )
             trim = self.replicas.maintenance.deletion(group_id, before, now)
             if trim is None:

@@ -176,6 +176,8 @@ class LogMaintenance:
         self._deadlines = Deadlines()
         self._trimming: set[GroupId] = set()
         """Partitions with a trim that was proposed here, and is not decided yet."""
+        self._unfinished: set[GroupId] = set()
+        """Partitions whose last trim was only one step of a larger one. The next step follows at once."""
         self._next_flush = self._next_trim = self._next_windows = now
 
     def apply_settings(
@@ -218,7 +220,7 @@ class LogMaintenance:
         self._changed.add(replica.id)
         if machine.applied_index != replica.flushed:
             self._unflushed.add(replica.id)
-        if isinstance(machine, PartitionMachine) and machine.queues:
+        if isinstance(machine, PartitionMachine) and machine.queues.groups:
             self.changed_queues.add(replica.id)
 
     def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
@@ -259,7 +261,7 @@ class LogMaintenance:
 
     def deadline(self) -> Tick:
         """Return when the next periodic task is due."""
-        return min(self._next_flush, self._next_trim, self._next_windows)
+        return Tick(0) if self._unfinished else min(self._next_flush, self._next_trim, self._next_windows)
 
     # -- derived state -----------------------------------------------------------------------------------------------
 
@@ -288,6 +290,11 @@ class LogMaintenance:
             proposed += [group_id for group_id in sorted(self._unset) if self._set(group_id, now, wall_ms)]
         if now >= self._next_trim:
             proposed += self._trim(now, wall_ms)
+        while self._unfinished:
+            self._unfinished.remove(group_id := min(self._unfinished))
+            replica = self._hosted.get(group_id)
+            if replica is not None and self._propose(replica, self._retention.get(group_id), now, wall_ms):
+                proposed.append(group_id)
         return proposed
 
     def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
@@ -414,21 +421,24 @@ class LogMaintenance:
             command = self._released(replica.id, replica.machine.queues, command, replica.machine.log_start_offset)
             if command is None:
                 return False
+        step, log_start = _first_step(replica, command), replica.machine.log_start_offset
 
         def done(_answer: object) -> None:
             self._trimming.discard(replica.id)
+            if step != command and replica.machine.log_start_offset > log_start:
+                self._unfinished.add(replica.id)
 
         try:
-            replica.propose_command(trim_draft(replica.machine, command, stamp), done)
+            replica.propose_command(trim_draft(replica.machine, step, stamp), done)
         except RaftError:
             return False  # leadership is being transferred, or the quorum is slow: retry at the next check
         self._trimming.add(replica.id)
         return True
 
     def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
-        """Return the command that deletes all committed records before an offset of a partition that this node leads.
-        Return None while work queues (queue groups) are still saving copies of the records that they need; call again
-        shortly. Raises PreconditionFailed if they retain some of the records.
+        """Return the next command for deleting all committed records before an offset of a partition that this node
+        leads. It may take several. Return None while work queues (queue groups) are still saving copies of the records
+        that they need; call again shortly. Raises PreconditionFailed if they retain some of the records.
         """
         replica = self._hosted[group_id]
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
@@ -451,7 +461,7 @@ class LogMaintenance:
                 return None
         gone = sum(extent.next_offset <= before for extent in replica.extents)
         kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self._held_bytes_max)
-        return TrimCommand(before, max(replica.machine.raft_start, kept_from))
+        return _first_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
 
     def _released(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
@@ -491,6 +501,16 @@ class LogMaintenance:
         gone = self._heartbeats.is_gone
         waited_for = [node.match_index(member) for member in others if not gone(member, now, self._waited_for)]
         return LogIndex(min(waited_for, default=node.applied_index) + 1)
+
+
+def _first_step(replica: Replica, command: TrimCommand) -> TrimCommand:
+    """Return `command`, or a shorter trim if applying all of it would take too long (``PartitionMachine.trim_step``).
+
+    A shorter trim leaves the Raft start to the last step.
+    """
+    machine, wanted = replica.machine, command.log_start_offset
+    start = machine.trim_step(wanted) if isinstance(machine, PartitionMachine) else wanted
+    return command if start == wanted else TrimCommand(start)
 
 
 def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:

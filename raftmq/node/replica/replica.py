@@ -23,7 +23,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.commands import PAGE_VERSION
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -195,7 +194,8 @@ class Replica:
     @property
     def is_compacted(self) -> bool:
         """Whether records have moved into a compacted segment, or may do so at any moment."""
-        return self.machine.compaction_target is not None or self.compaction_state.segment is not None
+        has_target = isinstance(self.machine, PartitionMachine) and self.machine.compaction_target is not None
+        return has_target or self.compaction_state.segment is not None
 
     @property
     def stored_bytes(self) -> int:
@@ -261,7 +261,7 @@ class Replica:
             self.halted is not None
             or self.node.has_work(self._commit_seen)
             or self.machine.raft_start > self.row.raft_start
-            or (self.machine.compaction_target is not None and self.compaction_state.is_due(self))
+            or self.compaction_state.is_due(self)
         )
 
     def entry(self, index: LogIndex) -> LogEntry | None:
@@ -598,6 +598,10 @@ class Replica:
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
+        if self.machine.is_busy:
+            machine.work()
+            self._owner.touch(self.id)
+            return False
         if commit - machine.applied_index > APPLY_PER_REPLICA:
             until = LogIndex(machine.applied_index + outbox.reserve_applies(commit - machine.applied_index))
         while (applied := machine.applied_index) < until:
@@ -609,7 +613,7 @@ class Replica:
                 break
             result = machine.apply(entry)
             self.extents.add(entry)
-            if entry.version == PAGE_VERSION:  # one such entry, with the rows that it changes, is enough for a round
+            if machine.is_busy:  # one such entry, with the rows that it changes, is enough for a round
                 self._put_rows(outbox)
                 self._owner.touch(self.id)
                 until = index

@@ -13,13 +13,17 @@ from raftmq.core.metadata.feature_gates import PAGED_STATE
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.held_records import held_key
+from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import DataLoss, MemoryPressure, Outcome
 from raftmq.node.io_interfaces import DropState, PutState, SnapshotState, StateKind, StorageError, WriteOp
 from raftmq.node.replica import log_maintenance, resource_limits
 from raftmq.node.replica.queues import record_cache
 from raftmq.node.replica.stored_state import QueuedState
 from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.settings import QueueSettings
+from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
+from tests.node.replica.appends import append
 from tests.node.replica.queue_calls import receive, redrive, settle, tokens_of
 from tests.support.replica.large_state import LargeState
 from tests.support.replica.queue_holding import GROUP
@@ -176,6 +180,31 @@ def test_a_full_node_rejects_what_adds_state_until_it_expires(
     cluster.until(lambda: budget.state_bytes == 0, 10)
     budget.observe(budget.limit)
     assert cluster.send_ids(range(1_000, 1_001)).base_offset == 1_001
+
+
+def test_a_full_node_rejects_new_producers_and_ordering_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    def send(producer: int, sequence: int = 0) -> None:
+        batch = make_batch([types_pb2.Record(key=b"new")], producer_id=producer, first_sequence=sequence)
+        cluster.do(cluster.lead, append(host, GROUP, check_batch(batch, max_batch_bytes=1 << 20)))
+
+    monkeypatch.setattr(resource_limits, "SMALL_STATE_BYTES", 30_000)
+    with formed(LargeState()) as cluster:
+        cluster.form(retention_bytes=1 << 40, queue=QueueSettings(ordered_by_key=True))
+        host = cluster.host(cluster.lead)
+        for producer in range(1, 60):
+            send(producer)
+        cluster.until(lambda: host.budget.state_bytes == cluster.machine.memory_bytes)
+        host.budget.limit = host.budget.state_bytes
+        host.budget.observe(host.budget.limit)
+        with pytest.raises(MemoryPressure):
+            send(60)
+        send(1, sequence=1)
+
+        host.budget.observe(0)
+        cluster.send_keys(512)
+        host.budget.observe(host.budget.limit)
+        with pytest.raises(MemoryPressure):
+            send(1, sequence=2)
 
 
 def test_the_state_of_a_deleted_topic_is_freed_even_if_its_replica_is_never_collected(cluster: LargeState) -> None:

@@ -9,11 +9,16 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from raftmq.common.ids import Offset
 from raftmq.core.partition import message_id_pages, state_machine
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues import state_machine as queues
+from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.node.replica.log import EXTENTS_MAX
+from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.snapshots import capture, install
 from raftmq.node.replica.state_loading import load_machine
+from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.support.replica.large_state import LargeState
 from tests.support.replica.queue_holding import GROUP, TRIMMED_S
@@ -21,18 +26,32 @@ from tests.support.steps import LongestStep, longest_step
 
 SMALL, LARGE = 1_024, 4_096
 GROWTH_MAX = 1.25
-OPERATIONS = ("conversion to pages", "backup", "snapshot", "expiry of ids", "deletion of the queue group")
+ABORTED_SHARE = 8
+OPERATIONS = (
+    "conversion to pages",
+    "backup",
+    "snapshot",
+    "expiry of ids",
+    "deletion of the queue group",
+    "change of key ordering",
+    "retention of records with keys",
+    "deletion of records with keys",
+    "retention of aborted transactions",
+)
+Run = Callable[[str, Callable[[], object]], None]
 
 
-def measure(size: int) -> dict[str, LongestStep]:
-    """Return the longest step of each operation, with `size` ids, dead letters and delayed messages."""
-    steps: dict[str, LongestStep] = {}
+class Steps(dict[str, LongestStep]):
+    """The longest step of each operation."""
 
-    def run(operation: str, work: Callable[[], object]) -> None:
+    def run(self, operation: str, work: Callable[[], object]) -> None:
         with longest_step() as longest:
             work()
-        steps[operation] = longest
+        self[operation] = longest
 
+
+def measure_pages(size: int, run: Run) -> None:
+    """Run the operations on `size` ids, dead letters and delayed messages."""
     with formed(LargeState()) as cluster:
         cluster.form()
         lead = cluster.lead
@@ -76,6 +95,68 @@ def measure(size: int) -> dict[str, LongestStep]:
 
         run("deletion of the queue group", delete)
         assert machine.memory_bytes == 0
+
+
+def retain_nothing(cluster: LargeState) -> None:
+    """Let retention remove all records, which must take one check of the leader however many trims it needs."""
+    maintenance, machine = cluster.node_core(cluster.lead).replicas.maintenance, cluster.machine
+    start = machine.log_start_offset
+    maintenance.apply_to(GROUP, Retention(age_ms=1), None, None)
+    cluster.until(lambda: machine.log_start_offset > start)
+    maintenance.tune(trim_interval=10**9)
+    cluster.until(lambda: machine.log_start_offset == machine.next_offset, 1)
+    cluster.until_equal()
+
+
+def measure_keys(size: int, run: Run) -> None:
+    """Run the operations on `size` messages with a key each."""
+    with formed(LargeState()) as cluster:
+        cluster.form(retention_bytes=1 << 40, queue=QueueSettings(ordered_by_key=True))
+        cluster.checker.mute()
+        cluster.send_keys(size)
+        lead = cluster.lead
+
+        def alter() -> None:
+            cluster.alter(QueueSettings(ordered_by_key=True, early_key_retries=True))
+            cluster.until(lambda: cluster.state.settings.early_key_retries)
+            cluster.until_equal()
+            cluster.until(lambda: not any(cluster.machine_on(number).is_busy for number in cluster.up()), 1)
+
+        run("change of key ordering", alter)
+        assert cluster.state.ready == size
+
+        half = Offset(size // 2)
+        run(
+            "deletion of records with keys",
+            lambda: cluster.do(lead, cluster.host(lead).delete_records(GROUP, half, 10_000)),
+        )
+        assert cluster.state.ready == size - half
+
+        run("retention of records with keys", lambda: retain_nothing(cluster))
+        assert cluster.state.counters[QueueCounter.SKIPPED] == size
+
+
+def measure_aborted(size: int, run: Run) -> None:
+    """Run the operations on `size` aborted transactions."""
+    with formed(LargeState()) as cluster:
+        cluster.form(retention_bytes=1 << 40)
+        cluster.checker.mute()
+        controller = cluster.leader()
+        cluster.do(controller, cluster.at(controller).queue_groups.delete("orders", "workers", 10_000))
+        cluster.abort(size)
+        while len(cluster.group(cluster.lead, GROUP).extents) < EXTENTS_MAX - 32:  # retention visits each of them
+            cluster.produce(cluster.lead, b"")
+        cluster.pass_time(1)
+        assert len(list(cluster.machine.transactions)) == size
+        run("retention of aborted transactions", lambda: retain_nothing(cluster))
+        assert not list(cluster.machine.transactions)
+
+
+def measure(size: int) -> Steps:
+    steps = Steps()
+    measure_pages(size, steps.run)
+    measure_keys(size, steps.run)
+    measure_aborted(size // ABORTED_SHARE, steps.run)
     return steps
 
 
@@ -88,6 +169,8 @@ def steps() -> Iterator[dict[int, dict[str, LongestStep]]]:
         patch.setattr(queues, "PAGED_MAX", 512)
         patch.setattr(install, "STEPS_PER_CALL", 2)
         patch.setattr(queues, "ORPHANS_MAX", 256)
+        patch.setattr(queues, "REINDEXED_MAX", 256)
+        patch.setattr(state_machine, "TRIMMED_MAX", 64)
         yield {size: measure(size) for size in (SMALL, LARGE)}
 
 

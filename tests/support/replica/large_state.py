@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from raftmq.common.ids import LogIndex, QueueId
+from dataclasses import replace
+
+from raftmq.common.ids import LogIndex, Offset, QueueId
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.partition.queues.commands import SettleKind
@@ -12,27 +14,30 @@ from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.deduplication_ids import named_batch
 from raftmq.node.io_interfaces import SnapshotPart
 from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
-from raftmq.settings import TopicSettings
+from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import types_pb2
-from tests.node.replica.appends import append
-from tests.node.replica.queue_calls import receive, settle, tokens_of
+from tests.node.replica.appends import append, request
+from tests.node.replica.queue_calls import ask, receive, settle, tokens_of
+from tests.support.partition.transactions import SHOP, record_of
 from tests.support.replica.queue_holding import GROUP, Queue
 
 BATCH = 512
 WINDOW_MS = 120_000
+UNORDERED = QueueSettings()
 
 
 class LargeState(Queue):
     """Each record's value is its id."""
 
-    def form(self, retention_bytes: int = 1) -> None:
+    def form(self, retention_bytes: int = 1, queue: QueueSettings = UNORDERED) -> None:
         leader = self.leader()
         settings = TopicSettings(
             retention_bytes=retention_bytes, message_id_window_count=1_000_000, message_id_window_ms=WINDOW_MS
         )
         self.do(leader, self.at(leader).create_topic(CreateTopic("orders", 1, 3, settings=settings), 20_000))
-        self.do(leader, self.at(leader).queue_groups.set(SetQueueGroup("orders", "workers"), 10_000))
+        self.alter(queue)
         self.until(lambda: self.machine.message_ids.window.age_ms == WINDOW_MS and bool(self.machine.queues))
 
     @property
@@ -69,6 +74,35 @@ class LargeState(Queue):
             records = [types_pb2.Record(deliver_at_ms=4_000_000_000_000 - first - at) for at in range(BATCH)]
             batch = check_batch(make_batch(records), max_batch_bytes=1 << 20)
             self.do(self.lead, append(self.host(self.lead), GROUP, batch))
+
+    def alter(self, settings: QueueSettings) -> None:
+        """Create or alter the queue group."""
+        leader = self.leader()
+        self.do(leader, self.at(leader).queue_groups.set(SetQueueGroup("orders", "workers", settings), 10_000))
+
+    def send_keys(self, count: int) -> None:
+        """Append records with a key each, and let the queue group enqueue them."""
+        for first in range(0, count, BATCH):
+            records = [types_pb2.Record(key=b"%d" % number) for number in range(first, first + BATCH)]
+            batch = check_batch(make_batch(records), max_batch_bytes=1 << 20)
+            self.do(self.lead, append(self.host(self.lead), GROUP, batch))
+        last = Offset(self.machine.next_offset - 1)
+        queues = self.node_core(self.lead).queues
+        self.do(self.lead, ask(queues, self.known, lambda leader: leader.lookahead.through(last, 10_000)))
+        self.until(lambda: self.state.frontier > last)
+        self.until_equal()
+
+    def abort(self, count: int) -> None:
+        """Append transactions of one record each, and abort them."""
+        host = self.host(self.lead)
+
+        async def transactions() -> None:
+            for epoch in range(count):
+                with host.enlisting(GROUP, SHOP) as enlistment:
+                    await host.append(GROUP, replace(request(record_of(SHOP, epoch)), enlistment=enlistment), 5_000)
+                await host.end_transaction(GROUP, TransactionEnd(SHOP, epoch + 1, False, 1), 5_000)
+
+        self.do(self.lead, transactions())
 
     def until_trimmed(self) -> None:
         """Wait until the records so far are held, and have left the log."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import islice, zip_longest
+from heapq import merge
+from itertools import islice, takewhile, zip_longest
 from operator import attrgetter
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId
@@ -32,14 +33,16 @@ _INDEXED_BY = attrgetter("ordering", "is_fair", "early_key_retries")
 """The settings that decide which records are ready."""
 
 
-def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rejected:
-    before = group.settings
-    if op.settings.age <= before.age:
+def needs_reindex(group: QueueGroup, op: commands.Configure) -> bool:
+    """Return whether the op changes which records are ready, so that the group's indexes must be rebuilt after it."""
+    return op.settings.age > group.settings.age and _INDEXED_BY(op.settings) != _INDEXED_BY(group.settings)
+
+
+def configure(group: QueueGroup, op: commands.Configure) -> Done | Rejected:
+    if op.settings.age <= group.settings.age:
         return Rejected(RejectReason.STALE)
     group.settings = op.settings
     group.processed.trim(op.settings.processed_keys_max)
-    if _INDEXED_BY(before) != _INDEXED_BY(op.settings):
-        group.reindex(now)
     return DONE
 
 
@@ -514,10 +517,21 @@ def skip(group: QueueGroup, below: int, now: Now) -> int:
     """Drop the queued records before `below` that retention is deleting from the log, and return how many there were.
     Records that are in flight, delayed, dead-lettered or copied outside the log stay.
     """
-    if not group.is_ordered and not group.dispatch.has_lanes:
+    if skips_in_bulk(group):
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
-    idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
-    return pass_over(group, below, idle, QueueCounter.SKIPPED, now)
+    return pass_over(group, below, list(skipped(group, below, now)), QueueCounter.SKIPPED, now)
+
+
+def skips_in_bulk(group: QueueGroup) -> bool:
+    """Return whether `skip` needs no work for each record."""
+    return not group.is_ordered and not group.dispatch.has_lanes
+
+
+def skipped(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
+    """Iterate in ascending order over the enqueued offsets that `skip` would drop."""
+    idle = merge(*(offsets.without(group.held.offsets) for offsets in (group.dispatch.ready, group.waiting)))
+    found = takewhile(below.__gt__, idle)
+    return (offset for offset in found if not group.has_its_time(offset, now)) if group.records.due.pages else found
 
 
 def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:

@@ -6,8 +6,8 @@ order of their hashes, starting after the one served last and wrapping around. S
 set of ready records and one cursor, and a new lane gets no more than its turn. Records of priority 0 in a group without
 lanes, the usual case, are stored only in ``Dispatch.ready``.
 
-Most keys and lanes have a single offset, which is stored without a list. A list of a million offsets can lose and
-regain any of them without moving the others.
+Most keys and lanes have a single offset, which is stored without a list, and in a `PackedMap` if there are many. A list
+of a million offsets can lose and regain any of them without moving the others.
 
 Each page of records has its own heap of due times, which is dropped with the page. With a single heap, one remaining
 record would keep alive the times of all records that were closed before they were due. Until its first timer comes up,
@@ -24,6 +24,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.packed_map import PackedMap
 from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Records
 
 # -- records of one key or lane ----------------------------------------------------------------------------------------
@@ -31,6 +32,8 @@ from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Records
 
 _HASH_BYTES = 130
 _TIMER_BYTES = 40
+PACKED_FROM = 16_384
+"""Beyond this many hashes, those with a single offset are packed, which is smaller but slower."""
 COMPACT = 64
 """A list frees the slots of removed offsets once there are this many, and at least as many as live ones."""
 
@@ -97,7 +100,8 @@ class Line:
         gone = first + self._gone
         left = len(entries) - gone
         if COMPACT <= gone >= left:
-            self._entries = array("Q", [entry for entry in entries[first:] if not entry & 1])
+            rest = entries[first:]
+            self._entries = array("Q", [entry for entry in rest if not entry & 1]) if self._gone else rest
             self._first = self._gone = 0
         return left > 0
 
@@ -107,27 +111,33 @@ class OffsetsByHash:
 
     def __init__(self) -> None:
         self._lines: dict[int, int | Line] = {}
+        self._packed = PackedMap()
 
     def __len__(self) -> int:
-        return len(self._lines)
+        return len(self._lines) + self._packed.count
 
     def __contains__(self, number: int) -> bool:
-        return number in self._lines
+        return number in self._lines or (self._packed.count > 0 and self._packed.get(number) is not None)
 
     @property
     def memory_bytes(self) -> int:
         """An estimate that leaves out the lists of offsets."""
-        return len(self._lines) * _HASH_BYTES
+        return len(self._lines) * _HASH_BYTES + self._packed.memory_bytes
 
     def head(self, number: int) -> int | None:
         line = self._lines.get(number)
+        if line is None:
+            return self._packed.get(number) if self._packed.count else None
         return line.lowest if isinstance(line, Line) else line
 
     def add(self, number: int, offset: int) -> None:
         """Add `offset` to the offsets with the hash `number`, which must not include it yet."""
         line = self._lines.get(number)
         if line is None:
-            self._lines[number] = offset
+            if not self._packed.count and len(self._lines) < PACKED_FROM:
+                self._lines[number] = offset
+            elif self._packed.add(number, offset) is not None:
+                self._lines[number] = Line(self._packed.pop(number), offset)
         elif isinstance(line, Line):
             line.add(offset)
         else:
@@ -135,13 +145,13 @@ class OffsetsByHash:
 
     def remove(self, number: int, offset: int) -> None:
         """Remove `offset` from the offsets with the hash `number`, which must include it."""
-        line = self._lines[number]
+        line = self._lines.get(number)
         if isinstance(line, Line):
             if not line.remove(offset):
                 del self._lines[number]
         else:
-            assert line == offset, f"offset {offset} is not in its line"
-            del self._lines[number]
+            only = self._packed.pop(number) if line is None else self._lines.pop(number)
+            assert only == offset, f"offset {offset} is not in its line"
 
 
 class KeyQueues(OffsetsByHash):

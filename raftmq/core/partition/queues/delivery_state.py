@@ -14,6 +14,7 @@ waiting or delayed follows from those and from the time (``reindex``).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from enum import Enum, IntEnum
 from functools import partial, reduce
 from heapq import merge
@@ -137,15 +138,15 @@ class QueueGroup:
         self.processed = ProcessedKeys()
         self.held = held
         self._totals = SizeTotals(self.records.sizes)
-        self._clear(lane_cursor=0)
+        self._clear(lane_cursor=0, owner=self)
 
-    def _clear(self, lane_cursor: int) -> None:
-        """Clear the in-memory indexes of the queue group, which ``reindex`` rebuilds."""
+    def _clear(self, lane_cursor: int, owner: QueueGroup) -> None:
+        """Clear the in-memory indexes, which ``reindex`` rebuilds. `owner` is the group that will use them."""
         self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
         self.keys = KeyQueues()
-        this: QueueGroup = proxy(self)  # without a cycle, a removed group frees its memory at once
+        this: QueueGroup = proxy(owner)  # without a cycle, a removed group frees its memory at once
         self.due_ticks = Schedule(
             lambda offset, at: offset in this.delayed and this.records.due[offset] == 2 * at + 1,
             partial(QueueGroup._timers, this, 1),
@@ -530,10 +531,21 @@ class QueueGroup:
         for _ in self.reindex_in_steps(now):
             pass
 
-    def reindex_in_steps(self, now: Now) -> Iterator[None]:
-        """Do the work of `reindex`, and yield after each lease and each page of records."""
+    def reindex_in_steps(self, now: Now) -> Iterator[int]:
+        """Do the work of `reindex`, and yield the number of records in each lease and each page that it has indexed."""
+        return self._index(now, owner=self)
+
+    def reindex_aside(self, now: Now) -> Iterator[int]:
+        """Do the same, but keep the old indexes until the last step, so that the group can be read meanwhile."""
+        rebuilt = copy(self)
+        yield from rebuilt._index(now, owner=self)
+        vars(self).update(vars(rebuilt))
+
+    # -- within ----------------------------------------------------------------------------------------------------
+
+    def _index(self, now: Now, owner: QueueGroup) -> Iterator[int]:
         late = [schedule.late for schedule in self.schedules]
-        self._clear(self.dispatch.cursor)
+        self._clear(self.dispatch.cursor, owner)
         for schedule, moment in zip(self.schedules, late, strict=True):
             schedule.late = moment
         leased = OffsetSet()
@@ -542,7 +554,7 @@ class QueueGroup:
                 leased.add(offset)
                 if key := self._key(offset):
                     self.keys.lease(key)
-            yield
+            yield len(lease.offsets)
         plain = not self.records and not self.settings.is_fair
         for page in self.open.pages():
             idle = self.open.page(page) & ~leased.page(page) & ~self.parked.offsets.page(page)
@@ -552,10 +564,8 @@ class QueueGroup:
                 for at in range(0, PAGE, WIDTH):
                     first = page * PAGE + at
                     self._index_page(first, idle >> at & (1 << WIDTH) - 1, leased.part(first, WIDTH), now)
-                    yield
-            yield
-
-    # -- within ----------------------------------------------------------------------------------------------------
+                    yield self.open.part(first, WIDTH).bit_count()
+            yield 1
 
     def _index_page(self, first: int, idle: int, leased: int, now: Now) -> None:
         """Index the page of records from the offset `first`, after all earlier pages. `idle` and `leased` are bitmaps.

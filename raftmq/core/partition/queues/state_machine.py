@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import groupby, islice, takewhile
+from itertools import accumulate, groupby, islice, takewhile
 from typing import NamedTuple
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
@@ -37,6 +37,8 @@ PAGED_MAX, ORPHANS_MAX = 2_048, 1_024
 """One entry stops moving dead letters and held records into pages at the first number, and frees at most the second
 number of orphans. Never change them: all replicas must stop at the same record.
 """
+REINDEXED_MAX = 2_048
+"""A slice stops rebuilding a group's indexes after this many records."""
 _ALL = 1 << 62
 UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
 FENCED = Rejected(RejectReason.FENCED)
@@ -80,6 +82,9 @@ class Queues:
         """
         self._gone: list[tuple[QueueId, QueueGroup, int]] = []
         """The removed groups whose rows have yet to be deleted, each with the `paged_below` of that time."""
+        self._reindexing: dict[QueueId, Iterator[int]] = {}
+        """The remaining steps for the groups whose indexes still follow their previous settings. Such a group may be
+        read, but must not change."""
         self._due: Due | None = None
         """The cached result of `due`, or None if it must be recomputed."""
         self._now = Now(0, 0)
@@ -166,6 +171,26 @@ class Queues:
         """
         return Offset(min(group.frontier for group in self.groups.values()))
 
+    @property
+    def skips_in_bulk(self) -> bool:
+        """Whether a trim needs no work for each record that it skips."""
+        return all(map(command_handlers.skips_in_bulk, self.groups.values()))
+
+    def trim_step(self, wanted: Offset, most: int) -> Offset:
+        """Return the highest offset up to `wanted` for which a trim skips at most `most` records of a group singly."""
+        for group in self.groups.values():
+            if not command_handlers.skips_in_bulk(group):
+                wanted = Offset(next(islice(command_handlers.skipped(group, wanted, self._now), most, None), wanted))
+        return wanted
+
+    def needs_reindex(self, op: QueueOp) -> bool:
+        """Return whether the op rebuilds a group's indexes. That happens in slices only if no later op of the same
+        entry concerns the group.
+        """
+        if not isinstance(op, commands.Configure) or op.group not in self.groups:
+            return False
+        return command_handlers.needs_reindex(self.groups[op.group], op)
+
     def keeps_for_all(self) -> bool:
         """Whether some queue group uses the ``all_groups`` retention mode, in which records stay in the log until the
         topic's consumer groups have read them too.
@@ -194,7 +219,7 @@ class Queues:
 
     def check(self, now: Now) -> None:
         """Check the invariants of every queue group and raise AssertionError if one fails. For tests and simulation."""
-        for queue_id in sorted(self.groups):
+        for queue_id in sorted(self.groups.keys() - self._reindexing.keys()):
             check_group(self.groups[queue_id], now)
         for offset in () if self.has_orphans else self.held.offsets:
             assert self._is_open(offset), f"offset {offset} is held, and open in no group"
@@ -217,7 +242,7 @@ class Queues:
         for each.
 
         ``joins`` is called once for each Reserve, in order, and returns whether the op joins the transaction that it
-        names.
+        names. Call `reindex_slice` until it returns False before any further change.
         """
         self._now = now
         self._pass_time(now)
@@ -232,6 +257,15 @@ class Queues:
         if self.has_orphans and any(isinstance(op, commands.Remove | commands.Seek) for op in command.ops):
             self._free_orphans()
         return answers
+
+    def reindex_slice(self) -> bool:
+        """Continue to rebuild the indexes of groups whose settings have changed, and return whether work is left."""
+        for queue_id, steps in list(self._reindexing.items()):
+            if any(count >= REINDEXED_MAX for count in accumulate(steps)):
+                return True
+            del self._reindexing[queue_id]
+            self._due = None
+        return False
 
     def page(self) -> None:
         """Store the next dead letters and held records in pages, and free the next orphans."""
@@ -340,7 +374,8 @@ class Queues:
         """Build the indexes of the loaded groups, yielding after each slice of work."""
         self._now = now
         for group in self.groups.values():
-            yield from group.reindex_in_steps(now)
+            for _ in group.reindex_in_steps(now):
+                yield
             check_numbers(group)
             state_codec.stored(group)
 
@@ -374,6 +409,8 @@ class Queues:
         group = self.groups.get(op.group)
         if group is None:
             return UNKNOWN_GROUP
+        for _ in self._reindexing.pop(op.group, ()):
+            pass
         if isinstance(op, commands.Remove):
             self._remove(op.group, group)
             return DONE
@@ -397,7 +434,9 @@ class Queues:
             case commands.Retime():
                 return command_handlers.retime(group, op, now)
             case commands.Configure():
-                return command_handlers.configure(group, op, now)
+                if command_handlers.needs_reindex(group, op):
+                    self._reindexing[op.group] = group.reindex_aside(now)
+                return command_handlers.configure(group, op)
             case commands.Redrive():
                 return command_handlers.redrive(group, op, now)
             case commands.Routed():

@@ -70,16 +70,14 @@ class CompactionState:
 
     def is_due(self, replica: Replica) -> bool:
         """Return whether there is compaction work to do, now or once pending writes have reached the disk."""
-        machine, segment = replica.machine, self.segment
-        target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
-        if segment is None:
-            return target is not None and replica.row.raft_start < target.index
-        return segment.log_start < machine.log_start_offset or (
-            target is not None
-            and (
-                replica.row.raft_start < target.index
-                or segment.deletions_before < min(target.deletions_before, segment.before)
-            )
+        if not isinstance(replica.machine, PartitionMachine) or replica.machine.compaction_target is None:
+            return False
+        machine, target, segment = replica.machine, replica.machine.compaction_target, self.segment
+        if replica.row.raft_start < target.index:
+            return True
+        return segment is not None and (
+            segment.log_start < machine.log_start_offset
+            or segment.deletions_before < min(target.deletions_before, segment.before)
         )
 
     @property
@@ -221,7 +219,7 @@ class LogCleaner:
 
     def look(self, replica: Replica) -> None:
         """Schedule `replica` for the log cleaner if it has compaction work."""
-        if replica.machine.compaction_target is not None and replica.compaction_state.is_due(replica):
+        if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
             self._wake.set()
 

@@ -102,7 +102,7 @@ class MirrorLeader:
         return (
             self.applied.is_demoted
             and self._state.accepts(self._replica.end_offset)
-            and all(state.transaction is None for _, state in machine.producers)
+            and not machine.producers.has_open_transaction
         )
 
     def report(

@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import NamedBatch, Overlay, Window
-from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, knows_end
+from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, needs_marker
 from raftmq.core.partition.queues.command_codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -436,11 +436,9 @@ class PartitionLeader:
         self.flush(now, wall_ms)
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
-        known = self._overlay.producer(end.producer_id, log_tick)
-        if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
+        known, is_demoted = self._overlay.producer(end.producer_id, log_tick), self.mirror.is_demoted
+        if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted):
             return False
-        if self.mirror.is_demoted and (known is None or known.transaction is None):
-            return False  # the marker would take an offset that belongs to the mirror's source
         marker = transaction_end(
             end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
         )

@@ -289,6 +289,8 @@ class QueueLeader:
             if count and size > ENTRY_BYTES:
                 break
             count += 1
+            if self.machine.queues.needs_reindex(submitted.op):
+                break
         taken, self._pending = self._pending[:count], self._pending[count:]
         return taken
 

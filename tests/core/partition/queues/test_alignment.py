@@ -71,6 +71,7 @@ def test_a_reopened_record_has_one_expiry_timer() -> None:
     options = [DeliveryOptions(Offset(at), expires_at_ms=expires + at) for at in range(2)]
     partition.introduce(0, 2, options=options)
     partition.ask(Align(GROUP, finished=0b10))
+    assert not partition.machine.is_busy, "it has the version of a page command, but does not end a round"
     reopened, letters = [Reopened(1, expires_at_ms=expires + 1)], [CopiedDeadLetter(1)]
     partition.ask(Align(GROUP, reopened=reopened, dead_letters=letters), elapsed=1)
     assert partition.group.expiries.pass_time(expires + 1, 10, lambda _: None) == 2

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,12 +12,13 @@ from hypothesis import strategies as st
 from raftmq.core.partition.queues import delivery_index
 from raftmq.core.partition.queues.delivery_index import Line, OffsetsByHash
 
-STEPS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 60)), max_size=300)
+STEPS = st.lists(st.tuples(st.sampled_from([0, 1, 1_024, 2_048, 2**64 - 1]), st.integers(0, 60)), max_size=300)
 
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delivery_index, "COMPACT", 4)
+    monkeypatch.setattr(delivery_index, "PACKED_FROM", 2)
 
 
 @given(STEPS)
@@ -33,6 +37,20 @@ def test_offsets_come_and_go_in_any_order(steps: list[tuple[int, int]]) -> None:
             assert known.head(number) == min(mine)
             known.remove(number, min(mine))
             mine.remove(min(mine))
+
+
+def test_many_keys_take_little_memory_and_it_is_counted() -> None:
+    count, rng = 50_000, Random(1)
+    tracemalloc.start()
+    try:
+        known = OffsetsByHash()
+        for offset in range(count):
+            known.add(rng.getrandbits(64), offset)
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert size < 30 * count
+    assert known.memory_bytes == pytest.approx(size, rel=0.2)
 
 
 def test_places_of_what_is_gone_are_given_back() -> None:

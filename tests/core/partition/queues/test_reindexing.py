@@ -1,0 +1,60 @@
+"""A change of the settings rebuilds a group's indexes in slices, with the same result as in one step."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftmq.common.ids import Offset
+from raftmq.core.partition import commands
+from raftmq.core.partition.queues import state_machine
+from raftmq.core.partition.queues.commands import Configure, Grant, Granted, QueueCommand
+from raftmq.core.partition.queues.invariants import check_numbers
+from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+from raftmq.core.raft.types import EntryKind
+from tests.core.partition.queues.build import GROUP, SECRET, Partition
+from tests.states import restarted
+
+RECORDS, KEYS = 1_000, 10
+ORDERED = QueueSettings(ordering=Ordering.KEY)
+UNORDERED = Configure(GROUP, replace(ORDERED, ordering=Ordering.NONE, version=ORDERED.version + 1), Offset(0))
+
+
+@pytest.fixture
+def partition(monkeypatch: pytest.MonkeyPatch) -> Partition:
+    monkeypatch.setattr(state_machine, "REINDEXED_MAX", 1)
+    partition = Partition(ORDERED)
+    partition.publish(RECORDS)
+    partition.introduce(0, RECORDS, keys=tuple(1 + offset % KEYS for offset in range(RECORDS)))
+    return partition
+
+
+def configure(partition: Partition) -> None:
+    command = QueueCommand((UNORDERED,))
+    body, version = commands.encode(command), commands.version_of(command)
+    partition.machine.apply(partition.log.entry(EntryKind.COMMAND, inline=body, version=version))
+    assert partition.machine.is_busy
+
+
+def test_the_group_can_be_read_and_stored_between_the_slices(partition: Partition) -> None:
+    configure(partition)
+    machine, rows = partition.machine, partition.machine.all_rows()
+    while machine.is_busy:
+        check_numbers(partition.group)
+        assert machine.queues.done_below() == 0
+        machine.work()
+    assert partition.group.ready == RECORDS
+    restarted(machine, rows)
+
+
+def test_the_next_entry_finishes_the_work(partition: Partition) -> None:
+    configure(partition)
+    partition.wait(1)
+    assert partition.group.ready == RECORDS
+
+
+def test_a_later_op_of_the_same_entry_finishes_the_work(partition: Partition) -> None:
+    _, granted = partition.ask_all(UNORDERED, Grant(GROUP, "w", RECORDS, SECRET))
+    assert isinstance(granted, Granted)
+    assert len(granted.offsets) == RECORDS
