@@ -539,7 +539,9 @@ class QueueGroup:
         """Do the same, but keep the old indexes until the last step, so that the group can be read meanwhile."""
         rebuilt = copy(self)
         yield from rebuilt._index(now, owner=self)
-        vars(self).update(vars(rebuilt))
+        self.dispatch, self.keys, self.aging = rebuilt.dispatch, rebuilt.keys, rebuilt.aging
+        self.waiting, self.delayed = rebuilt.waiting, rebuilt.delayed
+        self.due_ticks, self.due_walls, self.expiries = rebuilt.schedules
 
     # -- within ----------------------------------------------------------------------------------------------------
 
