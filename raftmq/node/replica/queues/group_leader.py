@@ -343,9 +343,8 @@ class GroupLeader:
         self._granted[call] = None
         self._granting += count
         call.proposed = self.partition.tick()
-        grant = Grant(
-            self.queue, request.worker, count, secret, self.with_grace(secret, request.lease_ms), self._run_max(call)
-        )
+        lease_ms = self.with_grace(secret, request.lease_ms)
+        grant = Grant(self.queue, request.worker, count, secret, lease_ms, self._run_max(call))
         self.outputs.submit(grant, partial(self._was_granted, call, grant))
 
     def with_grace(self, secret: bytes, lease_ms: int) -> int:

@@ -34,7 +34,7 @@ class QueueLeader:
     """
 
     def __init__(self, partition: PartitionView, wake: Callable[[], None]) -> None:
-        self.outputs = Outputs(wake)
+        self.outputs = Outputs(wake, partition.machine.queues.needs_reindex)
         self.groups: dict[QueueId, GroupLeader] = {}
         self.receive_retries = ReceiveRetries()
         self._partition = partition
