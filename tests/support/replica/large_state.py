@@ -88,7 +88,7 @@ class LargeState(Queue):
             self.do(self.lead, append(self.host(self.lead), GROUP, batch))
         last = Offset(self.machine.next_offset - 1)
         queues = self.node_core(self.lead).queues
-        self.do(self.lead, ask(queues, self.known, lambda leader: leader.lookahead.through(last, 10_000)))
+        self.do(self.lead, ask(queues, self.known, lambda leader: leader.enqueue_through(last, 10_000)))
         self.until(lambda: self.state.frontier > last)
         self.until_equal()
 
