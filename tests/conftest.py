@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from tests.forking import Forks, forked_commands
 
 if TYPE_CHECKING:
+    from raftmq.testing.history.seaweedfs import SeaweedFs
     from tests.integration.clusters import Spare
 
 pytest.register_assert_rewrite("tests.support")
@@ -56,3 +57,14 @@ def spare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spare]:
     spare = Spare(tmp_path_factory)
     yield spare
     asyncio.run(spare.end())
+
+
+@pytest.fixture(scope="session")
+def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SeaweedFs]:
+    """A real S3 server. Tests share its bucket, so each uses a prefix of its own."""
+    from raftmq.testing.history.seaweedfs import NOT_INSTALLED, PORT_COUNT, find_weed, running_seaweedfs
+    from tests.integration.clusters import free_ports
+
+    weed = find_weed() or pytest.skip(NOT_INSTALLED)
+    with running_seaweedfs(weed, tmp_path_factory.mktemp("seaweedfs"), free_ports(PORT_COUNT)) as server:
+        yield server
