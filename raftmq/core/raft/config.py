@@ -47,8 +47,8 @@ class RaftConfig:
     """A leader rejects proposals beyond this many uncommitted bytes, because its quorum is lost or slow."""
     commit_notify_delay: int = 0
     """The minimum time that a leader waits for entries to carry a new commit index before it sends the index alone. If
-    commits are slow, it waits up to a heartbeat interval. 0 means no wait. This delays no response to a producer, but
-    when the group goes idle, followers apply entries and serve their readers that much later.
+    commits are slow or entries come steadily, it waits up to a heartbeat interval. 0 means no wait. This delays no
+    response to a producer, but followers apply entries and serve their readers that much later.
     """
     lost_leader_timeout: int = 150
     """After ``leader_lost``, the remaining voters campaign one after another, this many ticks apart. Each then retries

@@ -109,6 +109,8 @@ class Progress:
     _notify_due: Tick | None = None
     """In REPLICATE, the tick until which a new commit index waits for entries to carry it, or None if it does not."""
     _entries_sent_at: Tick = Tick(0)
+    _entries_gap: int = 0
+    """The time between the last two appends with entries."""
     _moved_at: Tick = Tick(0)
     """In REPLICATE, when the window was last empty, last shrank, or was last checked for lost messages."""
 
@@ -218,7 +220,7 @@ class Progress:
         elif last >= self.next_index:
             if not self._window:
                 self._moved_at = now
-            self._entries_sent_at = now
+            self._entries_gap, self._entries_sent_at = now - self._entries_sent_at, now
             self._window.append((last, size))
             self._window_bytes += size
             self.next_index = LogIndex(last + 1)
@@ -289,6 +291,8 @@ class Progress:
         A producer that waits for each acknowledgement sends its next record after about the commit latency of the last
         one, so the new index waits for twice that. It thus waits longer in a slow cluster, which extra messages would
         slow down further, but never longer than a heartbeat interval.
+
+        In a steady flow, the index waits for the next entries if they are expected within half that interval.
         """
         if self.state is not ProgressState.REPLICATE:
             return False
@@ -296,6 +300,8 @@ class Progress:
             delay, expected = self.config.commit_notify_delay, 2 * (now - self._entries_sent_at)
             if 0 < delay < expected:
                 delay = max(delay, min(expected, self.config.heartbeat_interval))
+            if 0 < delay < 2 * self._entries_gap < self.config.heartbeat_interval:
+                delay = max(delay, self.config.heartbeat_interval // 2)
             self._notify_due = Tick(now + delay)
         return now >= self._notify_due
 

@@ -199,6 +199,18 @@ def test_5_3_news_of_a_commit_waits_longer_where_commits_take_long(took: int, wa
     assert appends(list(solo.tick(1))) == [(2, index, [], index), (3, index, [], index)]
 
 
+def test_5_3_news_of_a_commit_waits_for_the_next_entry_of_a_steady_flow() -> None:
+    solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
+    solo.lead(2)
+    for number in range(4):
+        index = solo.node.propose(EntryKind.DATA, "x", 1)
+        solo.take()
+        solo.acked(2, index)
+        solo.acked(3, index)
+        assert appends(list(solo.tick(HEARTBEAT // 3))) == [] or number == 0
+    assert appends(list(solo.tick(HEARTBEAT // 4))) == [(2, index, [], index), (3, index, [], index)]
+
+
 def test_5_3_a_heartbeat_never_names_a_commit_beyond_what_its_target_acknowledged() -> None:
     solo = Solo([1], term=1)
     solo.lead(2)
